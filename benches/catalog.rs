@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use support::{Spread, filled, size};
+use support::{XorShift, filled_catalog, size};
 
 use herald_base::clock;
 use herald_store::catalog::index::{ServiceView, Slot};
@@ -43,10 +43,10 @@ fn memory() {
     let requested = requested.and_then(|text| text.parse().ok());
     let instances = requested.unwrap_or(size(1_000_000, 2_000));
     let hundredth = instances / 100;
-    let (before, start) = (support::resident(), clock::monotonic());
-    let (writer, reader) = filled(hundredth, hundredth, 100);
+    let (before, start) = (support::resident_bytes(), clock::monotonic());
+    let (writer, reader) = filled_catalog(hundredth, hundredth, 100);
     let took = start.elapsed();
-    let bytes = support::resident().saturating_sub(before);
+    let bytes = support::resident_bytes().saturating_sub(before);
     println!(
         "catalog/memory: {} bytes per instance at {instances} instances \
          ({} MiB; filled in {took:.2?}, {:.2?} per instance)",
@@ -87,16 +87,16 @@ fn snapshot(state: &State, instances: usize) {
 fn check_change(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("catalog/apply/check_change");
     let nodes = size(10_000, 1_000);
-    let (mut writer, _reader) = filled(nodes, 1, nodes);
+    let (mut writer, _reader) = filled_catalog(nodes, 1, nodes);
     let small = (0..10).map(|node| support::register(node, 1, nodes + node, Status::Passing));
     support::apply(&mut writer, small);
     for instances in [10, nodes] {
         let first = if instances == nodes { 0 } else { nodes };
-        let (mut spread, mut failing) = (Spread::new(), vec![false; instances]);
+        let (mut rng, mut failing) = (XorShift::new(), vec![false; instances]);
         let mut next = || {
-            let place = spread.below(instances);
-            failing[place] = !failing[place];
-            support::set_status(place, first + place, status(failing[place]))
+            let index = rng.below(instances);
+            failing[index] = !failing[index];
+            support::set_status(index, first + index, status(failing[index]))
         };
         group.bench_function(BenchmarkId::from_parameter(instances), |bencher| {
             bencher.iter_batched(
@@ -119,7 +119,7 @@ fn status(failing: bool) -> Status {
 /// Times registering new instances, each with a check, in a catalog of 100,000.
 fn register(criterion: &mut Criterion) {
     let services = size(1_000, 10);
-    let (mut writer, _reader) = filled(services, services, 100);
+    let (mut writer, _reader) = filled_catalog(services, services, 100);
     let mut number = services * 100;
     let mut next = || {
         number += 1;
@@ -166,17 +166,17 @@ fn node_fails(criterion: &mut Criterion) {
 }
 
 /// Does what a worker does for a cached name: loads the view and picks an instance.
-fn load(slot: &Slot<ServiceView>, place: usize) -> u16 {
+fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
     let view = slot.load();
     let instances = view
         .as_ref()
         .map(|view| view.all.eligible(false).instances());
-    let instance = instances.and_then(|instances| instances.get(place));
+    let instance = instances.and_then(|instances| instances.get(index));
     instance.map_or(0, |instance| instance.port)
 }
 
 fn lookup_hot(criterion: &mut Criterion) {
-    let (mut writer, reader) = filled(100, 1, 100);
+    let (mut writer, reader) = filled_catalog(100, 1, 100);
     let slot = reader.dns().service(b"service-0").expect("was filled");
     let mut group = criterion.benchmark_group("catalog/lookup/hot");
     group.bench_function("quiet", |bencher| {
@@ -212,18 +212,18 @@ fn lookup_uniform(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("catalog/lookup/uniform");
     for &instances in sizes {
         let services = instances / 100;
-        let (_writer, reader) = filled(services, services, 100);
+        let (_writer, reader) = filled_catalog(services, services, 100);
         let names: Vec<_> = (0..services)
             .map(|number| support::service_name(number).folded())
             .collect();
         let slot = |name: &[u8]| reader.dns().service(name).expect("was filled");
         let slots: Vec<_> = names.iter().map(|name| slot(name)).collect();
-        let mut spread = Spread::new();
+        let mut rng = XorShift::new();
         group.bench_function(BenchmarkId::new("met", instances), |bencher| {
-            bencher.iter(|| load(&slots[spread.below(services)], spread.below(100)));
+            bencher.iter(|| load(&slots[rng.below(services)], rng.below(100)));
         });
         group.bench_function(BenchmarkId::new("new", instances), |bencher| {
-            bencher.iter(|| load(&slot(&names[spread.below(services)]), spread.below(100)));
+            bencher.iter(|| load(&slot(&names[rng.below(services)]), rng.below(100)));
         });
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use support::{Spread, filled, size};
+use support::{XorShift, filled_catalog, size};
 
 use herald_base::clock;
 use herald_dns::{Handler, Options, ReceivedQuery, Reply, Responder, Transport};
@@ -37,23 +37,23 @@ fn main() {
 }
 
 /// One responder with its buffer.
-struct Asker {
+struct BenchResponder {
     responder: Responder,
     buffer: Vec<u8>,
 }
 
-impl Asker {
-    fn new(catalog: Reader, change: impl FnOnce(&mut Options)) -> Self {
+impl BenchResponder {
+    fn new(catalog: Reader, configure: impl FnOnce(&mut Options)) -> Self {
         let datacenter = "dc1".parse().expect("a label is a datacenter");
         let mut options = Options::new(datacenter, support::node_name(0));
-        change(&mut options);
+        configure(&mut options);
         Self {
             responder: Responder::new(support::dns_sources(catalog, options)),
             buffer: vec![0; BUFFER_BYTES],
         }
     }
 
-    fn ask(&mut self, query: &Query) -> usize {
+    fn respond(&mut self, query: &Query) -> usize {
         let received = ReceivedQuery {
             length: query.length,
             transport: Transport::Udp,
@@ -67,8 +67,8 @@ impl Asker {
     }
 
     /// Returns the number of answer records for a query.
-    fn answers(&mut self, query: &Query) -> usize {
-        self.ask(query);
+    fn answer_count(&mut self, query: &Query) -> usize {
+        self.respond(query);
         usize::from(u16::from_be_bytes([self.buffer[6], self.buffer[7]]))
     }
 }
@@ -111,31 +111,31 @@ fn no_metadata(options: &mut Options) {
 
 /// A responder whose catalog is filled on first use, so that benchmarks filtered out on the command
 /// line skip the filling.
-struct Lazy {
+struct LazyResponder {
     shape: (usize, usize, usize),
-    change: fn(&mut Options),
-    filled: Option<(Writer, Asker)>,
+    configure: fn(&mut Options),
+    filled: Option<(Writer, BenchResponder)>,
 }
 
-impl Lazy {
-    fn new(shape: (usize, usize, usize), change: fn(&mut Options)) -> Self {
+impl LazyResponder {
+    fn new(shape: (usize, usize, usize), configure: fn(&mut Options)) -> Self {
         Self {
             shape,
-            change,
+            configure,
             filled: None,
         }
     }
 
     /// Returns the responder, after asserting that its answer count is in the given range.
-    fn asker(&mut self, query: &Query, answers: Range<usize>) -> &mut Asker {
-        let (_, asker) = self.filled.get_or_insert_with(|| {
+    fn responder(&mut self, query: &Query, answers: Range<usize>) -> &mut BenchResponder {
+        let (_, responder) = self.filled.get_or_insert_with(|| {
             let (nodes, services, instances) = self.shape;
-            let (writer, catalog) = filled(nodes, services, instances);
-            (writer, Asker::new(catalog, self.change))
+            let (writer, catalog) = filled_catalog(nodes, services, instances);
+            (writer, BenchResponder::new(catalog, self.configure))
         });
-        let found = asker.answers(query);
+        let found = responder.answer_count(query);
         assert!(answers.contains(&found), "{found} answers");
-        asker
+        responder
     }
 }
 
@@ -143,9 +143,9 @@ impl Lazy {
 fn single(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer");
     group.throughput(Throughput::Elements(1));
-    let mut one = Lazy::new((1, 1, 1), no_metadata);
-    let mut one_txt = Lazy::new((1, 1, 1), |_| {});
-    let mut many = Lazy::new((100, 1, 1000), |_| {});
+    let mut one = LazyResponder::new((1, 1, 1), no_metadata);
+    let mut one_txt = LazyResponder::new((1, 1, 1), |_| {});
+    let mut many = LazyResponder::new((100, 1, 1000), |_| {});
     let service = "service-0.service.consul";
     for (id, lazy, name, qtype, edns, answers) in [
         ("srv/1", &mut one, service, SRV, Some(1232), 1..2),
@@ -154,8 +154,8 @@ fn single(criterion: &mut Criterion) {
     ] {
         let query = Query::new(name, qtype, edns);
         group.bench_function(id, |bencher| {
-            let asker = lazy.asker(&query, answers.clone());
-            bencher.iter(|| black_box(asker.ask(&query)));
+            let responder = lazy.responder(&query, answers.clone());
+            bencher.iter(|| black_box(responder.respond(&query)));
         });
     }
     for (id, lazy, name, qtype, edns, answers) in [
@@ -164,8 +164,8 @@ fn single(criterion: &mut Criterion) {
     ] {
         let query = Query::new(name, qtype, edns);
         group.bench_function(id, |bencher| {
-            let asker = lazy.asker(&query, answers.clone());
-            bencher.iter(|| black_box(asker.ask(&query)));
+            let responder = lazy.responder(&query, answers.clone());
+            bencher.iter(|| black_box(responder.respond(&query)));
         });
     }
     for (id, name, qtype, answers) in [
@@ -176,8 +176,8 @@ fn single(criterion: &mut Criterion) {
     ] {
         let query = Query::new(name, qtype, Some(1232));
         group.bench_function(id, |bencher| {
-            let asker = many.asker(&query, answers.clone());
-            bencher.iter(|| black_box(asker.ask(&query)));
+            let responder = many.responder(&query, answers.clone());
+            bencher.iter(|| black_box(responder.respond(&query)));
         });
     }
     group.finish();
@@ -188,11 +188,11 @@ fn growth(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer/srv/growth");
     group.throughput(Throughput::Elements(1));
     for instances in [10, 100, 1000, 10_000] {
-        let mut lazy = Lazy::new((instances.min(1000), 1, instances), |_| {});
+        let mut lazy = LazyResponder::new((instances.min(1000), 1, instances), |_| {});
         let query = Query::new("service-0.service.consul", SRV, None);
         group.bench_function(BenchmarkId::from_parameter(instances), |bencher| {
-            let asker = lazy.asker(&query, 3..4);
-            bencher.iter(|| black_box(asker.ask(&query)));
+            let responder = lazy.responder(&query, 3..4);
+            bencher.iter(|| black_box(responder.respond(&query)));
         });
     }
     group.finish();
@@ -206,7 +206,7 @@ fn whole_catalog(criterion: &mut Criterion) {
         let (services, nodes) = (instances / INSTANCES, instances / 100);
         let query = |service| Query::new(&format!("service-{service}.service.consul"), A, None);
         let hot = query(services / 2);
-        let mut lazy = Lazy::new((nodes, services, INSTANCES), no_metadata);
+        let mut lazy = LazyResponder::new((nodes, services, INSTANCES), no_metadata);
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let mut bench = |kind: &str, queries: &[Query]| {
@@ -214,24 +214,24 @@ fn whole_catalog(criterion: &mut Criterion) {
                 group.throughput(Throughput::Elements(1));
                 let mut next = 0;
                 group.bench_function(*label, |bencher| {
-                    lazy.asker(&hot, 3..4);
-                    let (writer, asker) = lazy.filled.take().expect("filled just now");
+                    lazy.responder(&hot, 3..4);
+                    let (writer, responder) = lazy.filled.take().expect("filled just now");
                     stop.store(false, Ordering::Relaxed);
                     let writing = scope.spawn(|| write(writer, nodes, *instances, &stop));
-                    let mut asker = asker;
+                    let mut responder = responder;
                     bencher.iter(|| {
                         next = (next + 1) % queries.len();
-                        black_box(asker.ask(&queries[next]))
+                        black_box(responder.respond(&queries[next]))
                     });
                     stop.store(true, Ordering::Relaxed);
                     let writer = writing.join().expect("the log is in order");
-                    lazy.filled = Some((writer, asker));
+                    lazy.filled = Some((writer, responder));
                 });
                 group.finish();
             };
             bench("hot", &[hot]);
-            let mut spread = Spread::new();
-            let names = (0..size(QUERIES, 100)).map(|_| query(spread.below(services)));
+            let mut rng = XorShift::new();
+            let names = (0..size(QUERIES, 100)).map(|_| query(rng.below(services)));
             bench("uniform", &names.collect::<Vec<_>>());
         });
     }
@@ -240,7 +240,7 @@ fn whole_catalog(criterion: &mut Criterion) {
 /// Updates random checks in batches of ten, at a steady rate, until `stop` is set.
 fn write(mut writer: Writer, nodes: usize, instances: usize, stop: &AtomicBool) -> Writer {
     const BATCH: u32 = 10;
-    let (mut spread, start) = (Spread::new(), clock::monotonic());
+    let (mut rng, start) = (XorShift::new(), clock::monotonic());
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
         let due = Duration::from_secs(1) * written / WRITES_PER_SECOND;
@@ -248,8 +248,8 @@ fn write(mut writer: Writer, nodes: usize, instances: usize, stop: &AtomicBool) 
             std::thread::sleep(early);
         }
         let changes = (0..BATCH).map(|_| {
-            let number = spread.below(instances);
-            let passes = spread.below(2) == 0;
+            let number = rng.below(instances);
+            let passes = rng.below(2) == 0;
             let status = if passes {
                 Status::Passing
             } else {

@@ -30,13 +30,13 @@ const FILTERS: [(&str, &str); 6] = [
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
     rows(&mut criterion);
-    read(&mut criterion);
+    parse(&mut criterion);
     criterion.final_summary();
 }
 
 /// Times filtering all rows of a service. Throughput is in rows.
 fn rows(criterion: &mut Criterion) {
-    let (_writer, reader) = support::filled(ROWS, 1, ROWS);
+    let (_writer, reader) = support::filled_catalog(ROWS, 1, ROWS);
     let state = reader.state();
     let datacenter: Datacenter = "dc1".parse().expect("a label is a datacenter");
     let mut group = criterion.benchmark_group("filter/rows");
@@ -49,7 +49,7 @@ fn rows(criterion: &mut Criterion) {
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 let rows = health_rows(&state, &datacenter);
-                rows.filter(|row| filter.takes(row)).count()
+                rows.filter(|row| filter.matches(row)).count()
             });
         });
     }
@@ -73,7 +73,7 @@ fn health_rows<'a>(
 }
 
 /// Times parsing a filter.
-fn read(criterion: &mut Criterion) {
+fn parse(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("filter/read");
     for (name, text) in FILTERS {
         group.bench_function(name, |bencher| {

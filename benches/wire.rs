@@ -8,8 +8,8 @@ use criterion::{Criterion, Throughput};
 
 use herald_gossip::keyring::{Key, Keyring};
 use herald_gossip::wire::{
-    Ack, Alive, Assembler, Codec, Message, NodeState, Ping, PushPull, Settings, Source,
-    StreamMessage, Versions, append_compound, seal_stream,
+    Ack, Alive, Assembler, Message, PacketCodec, Ping, PingSource, PushPull, PushPullNode,
+    StreamMessage, Versions, WireSettings, append_compound, seal_stream,
 };
 
 #[global_allocator]
@@ -43,7 +43,7 @@ fn ping<'a>() -> Message<'a> {
     Message::Ping(Ping {
         sequence: 70_000,
         node: "node-1",
-        source: Some(Source {
+        source: Some(PingSource {
             address: ([10, 0, 0, 7], 8301).into(),
             node: "node-2",
         }),
@@ -100,8 +100,8 @@ fn messages(criterion: &mut Criterion) {
     }
 }
 
-fn settings(compress: bool) -> Settings {
-    Settings {
+fn settings(compress: bool) -> WireSettings {
+    WireSettings {
         label: [].into(),
         compress,
         verify_incoming: true,
@@ -124,7 +124,7 @@ fn packets(criterion: &mut Criterion) {
         ("compound/encrypted", compound(), false, true),
     ] {
         let pool = Arc::new(ArcSwapOption::new(keyed.then(keyring)));
-        let mut codec = Codec::new(settings(compress), pool);
+        let mut codec = PacketCodec::new(settings(compress), pool);
         let mut datagram = Vec::new();
         let bytes = Throughput::Bytes(payload.len() as u64);
         let mut group = criterion.benchmark_group("wire/seal");
@@ -152,7 +152,7 @@ fn packets(criterion: &mut Criterion) {
 /// Times a push/pull of a whole pool's state. Throughput is in nodes.
 fn push_pulls(criterion: &mut Criterion) {
     let names: Vec<_> = (0..NODES).map(|number| format!("node-{number}")).collect();
-    let nodes = names.iter().zip(0_u8..).map(|(name, last)| NodeState {
+    let nodes = names.iter().zip(0_u8..).map(|(name, last)| PushPullNode {
         name,
         address: ([10, 0, 0, last], 8301).into(),
         meta: META,

@@ -34,16 +34,16 @@ use herald_types::{Address, Meta, Node, Service, Weights};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Numbers of warm-up queries and of measured queries.
-const WARM: usize = 2_000;
+const WARM_UP: usize = 2_000;
 const COUNTED: usize = 20_000;
 
 /// Queries in flight at a time, so that the engine sees batches.
 const BURST: usize = 20;
 
 /// Sets the response bit.
-struct Identity;
+struct Echo;
 
-impl Handler for Identity {
+impl Handler for Echo {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         buffer[2] |= 0x80;
         Reply::Send(received.length)
@@ -85,7 +85,7 @@ fn sources() -> Sources {
             },
             enable_tag_override: false,
             tagged_addresses: None,
-            rest: None,
+            passthrough: None,
         };
         let registration = Registration {
             node,
@@ -106,11 +106,11 @@ fn sources() -> Sources {
         settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
         freshness: Arc::new(Freshness::fresh()),
         unencodable: Counter::default(),
-        reminders: Some(Arc::default()),
+        partial_log: Some(Arc::default()),
     }
 }
 
-fn ask(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usize) {
+fn send_queries(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usize) {
     let mut buffer = [0; 1_500];
     for _ in 0..count / BURST {
         for query in queries.iter().cycle().take(BURST) {
@@ -124,8 +124,8 @@ fn ask(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usize) {
     }
 }
 
-/// Counts the allocations of [`COUNTED`] queries, after [`WARM`] queries of warm-up.
-fn count<H: Handler>(
+/// Counts the allocations of [`COUNTED`] queries, after [`WARM_UP`] queries of warm-up.
+fn count_allocations<H: Handler>(
     addresses: &[&str],
     batching: bool,
     handlers: impl Fn() -> H + Send + Sync + 'static,
@@ -168,27 +168,27 @@ fn count<H: Handler>(
     client
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();
-    ask(&client, queries, answers, WARM);
+    send_queries(&client, queries, answers, WARM_UP);
     let region = Region::new(ALLOCATOR);
-    ask(&client, queries, answers, COUNTED);
+    send_queries(&client, queries, answers, COUNTED);
     let change = region.change();
     runtime.block_on(tasks.stop(Duration::from_secs(2)));
     change.allocations + change.reallocations
 }
 
 #[test]
-fn the_steady_state_costs_no_allocation() {
-    a_udp_query_costs_no_allocation();
-    a_filtered_row_costs_no_allocation();
-    gossip::a_probe_costs_no_allocation();
-    gossip::an_answer_to_a_ping_costs_no_allocation();
-    gossip::a_compound_costs_no_allocation();
+fn steady_state_does_not_allocate() {
+    udp_query_does_not_allocate();
+    filtering_a_row_does_not_allocate();
+    gossip::probe_does_not_allocate();
+    gossip::acking_a_ping_does_not_allocate();
+    gossip::compound_does_not_allocate();
     gossip::hostile_input_allocates_little();
-    gossip::an_announced_push_pull_reserves_nothing();
+    gossip::push_pull_header_does_not_preallocate();
 }
 
 /// Covers every operator and field type, except regular expressions, which keep a cache.
-fn a_filtered_row_costs_no_allocation() {
+fn filtering_a_row_does_not_allocate() {
     let state = sources().catalog.state();
     let datacenter = "dc1".parse().unwrap();
     let filter = "not (Node.Address == `10.0.0.99` or Node.ID == x or Node.Meta.rack == 7) \
@@ -198,7 +198,7 @@ fn a_filtered_row_costs_no_allocation() {
                   and Service.TaggedAddresses.lan.Port != 80 and Service.Kind == ``";
     let filter = Filter::parse(filter, RowKind::Health).unwrap();
     let region = Region::new(ALLOCATOR);
-    let mut taken = 0;
+    let mut matched = 0;
     for node in state.catalog.nodes() {
         for instance in node.instances() {
             let row = HealthRow {
@@ -206,25 +206,25 @@ fn a_filtered_row_costs_no_allocation() {
                 instance,
                 datacenter: &datacenter,
             };
-            taken += usize::from(filter.takes(&row));
+            matched += usize::from(filter.matches(&row));
         }
     }
     let change = region.change();
-    assert_eq!(taken, 10);
+    assert_eq!(matched, 10);
     assert_eq!(change.allocations + change.reallocations, 0, "filtering");
 }
 
-fn a_udp_query_costs_no_allocation() {
+fn udp_query_does_not_allocate() {
     let any = [query("web.service.consul", 33)];
     for addresses in [
         &["127.0.0.1"][..],
         &["0.0.0.0"],
         &["127.0.0.1", "127.0.0.2"],
     ] {
-        let allocations = count(addresses, true, || Identity, &any, 0);
+        let allocations = count_allocations(addresses, true, || Echo, &any, 0);
         assert_eq!(allocations, 0, "batched on {addresses:?}");
     }
-    let allocations = count(&["127.0.0.1"], false, || Identity, &any, 0);
+    let allocations = count_allocations(&["127.0.0.1"], false, || Echo, &any, 0);
     assert_eq!(allocations, 0, "one by one");
 
     let sources = sources();
@@ -236,13 +236,13 @@ fn a_udp_query_costs_no_allocation() {
         ("SRV as RFC 2782 has it", "_web._tcp.service.consul", 33),
     ] {
         let queries = [query(name, record)];
-        let allocations = count(&["127.0.0.1"], true, real.clone(), &queries, 3);
+        let allocations = count_allocations(&["127.0.0.1"], true, real.clone(), &queries, 3);
         assert_eq!(allocations, 0, "{what}");
     }
     let one = [
         query("node-7.node.consul", 1),
         query("7.0.0.10.in-addr.arpa", 12),
     ];
-    let allocations = count(&["0.0.0.0"], true, real, &one, 1);
+    let allocations = count_allocations(&["0.0.0.0"], true, real, &one, 1);
     assert_eq!(allocations, 0, "nodes and reverse names");
 }

@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use herald_client::Transport;
-use herald_client::dns::{Question, ask};
+use herald_client::dns::{Question, send_query};
 
 use crate::bench::{Bench, Program, size};
 use crate::daemon::Daemon;
@@ -186,7 +186,7 @@ pub(crate) fn registration(service: &str, node: usize) -> String {
 /// Looks up the A records of a service.
 pub(crate) async fn count_addresses(dns: SocketAddr, service: &str) -> Result<usize> {
     let question: Question = format!("{service}.service.consul A").parse()?;
-    let response = ask(dns, Transport::Udp, &question, scaled(DNS_TIMEOUT)).await?;
+    let response = send_query(dns, Transport::Udp, &question, scaled(DNS_TIMEOUT)).await?;
     Ok(response.message.answers.len())
 }
 

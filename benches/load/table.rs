@@ -20,7 +20,7 @@ pub(crate) struct Row {
     cells: Vec<String>,
     /// The first column divided by each of the others.
     ratios: String,
-    bar: &'static str,
+    target: &'static str,
 }
 
 impl Table {
@@ -98,20 +98,22 @@ impl Table {
 
     pub(crate) fn print(self) {
         let has_ratios = self.rows.iter().any(|row| !row.ratios.is_empty());
-        let has_bars = self.rows.iter().any(|row| !row.bar.is_empty());
+        let has_targets = self.rows.iter().any(|row| !row.target.is_empty());
         let print_row = |row: &Row| {
             let cells = [&row.title].into_iter().chain(&row.cells);
             let cells = cells.chain(has_ratios.then_some(&row.ratios));
-            let mut cells = cells.map(String::as_str).chain(has_bars.then_some(row.bar));
+            let mut cells = cells
+                .map(String::as_str)
+                .chain(has_targets.then_some(row.target));
             println!("| {} |", cells.join(" | "));
         };
-        let count = 1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_bars);
+        let count = 1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_targets);
         println!();
         print_row(&Row {
             title: self.title,
             ratios: format!("{} / {}", self.columns[0], self.columns[1..].join(", ")),
             cells: self.columns,
-            bar: "bar",
+            target: "bar",
         });
         println!("|{}", "---|".repeat(count));
         self.rows.iter().for_each(print_row);
@@ -120,8 +122,8 @@ impl Table {
 
 impl Row {
     /// Sets the target that is printed beside the results.
-    pub(crate) fn bar(&mut self, bar: &'static str) {
-        self.bar = bar;
+    pub(crate) fn target(&mut self, target: &'static str) {
+        self.target = target;
     }
 }
 

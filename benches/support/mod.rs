@@ -41,12 +41,12 @@ pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
         settings: Arc::new(ArcSwap::from_pointee(settings)),
         freshness: Arc::new(Freshness::fresh()),
         unencodable: Counter::default(),
-        reminders: None,
+        partial_log: None,
     }
 }
 
 /// Opens a catalog and fills it as [`fill`] does.
-pub(crate) fn filled(nodes: usize, services: usize, instances: usize) -> (Writer, Reader) {
+pub(crate) fn filled_catalog(nodes: usize, services: usize, instances: usize) -> (Writer, Reader) {
     let (mut writer, reader) = open_server();
     fill(&mut writer, nodes, services, instances);
     (writer, reader)
@@ -130,7 +130,7 @@ pub(crate) fn register(node: usize, service: usize, number: usize, status: Statu
         weights: Weights::default(),
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     };
     let check = check(number, status);
     registration(stored_node(node), true, Some(service), vec![check])
@@ -153,7 +153,7 @@ pub(crate) fn register_web() -> Operation {
         weights: Weights::default(),
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     };
     registration(node, false, Some(service), Vec::new())
 }
@@ -184,7 +184,7 @@ fn check(number: usize, status: Status) -> Check {
         service_id: Some(id.parse().expect("20 bytes are an id")),
         check_type: CheckType::Tcp,
         definition: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
@@ -218,15 +218,15 @@ fn address(network: u8, number: usize) -> Ipv4Addr {
 }
 
 /// Returns the resident memory of this process, in bytes.
-pub(crate) fn resident() -> usize {
+pub(crate) fn resident_bytes() -> usize {
     let status = herald_testkit::status(std::process::id()).expect("/proc is mounted");
     usize::try_from(1_024 * status.vmrss.unwrap_or(0)).expect("memory is addressable")
 }
 
 /// A fast pseudo-random number generator with a fixed seed.
-pub(crate) struct Spread(u64);
+pub(crate) struct XorShift(u64);
 
-impl Spread {
+impl XorShift {
     /// Creates the generator with its fixed seed.
     pub(crate) fn new() -> Self {
         Self(0x9e37_79b9_7f4a_7c15)

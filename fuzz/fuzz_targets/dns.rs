@@ -57,14 +57,14 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
     let mut reply = responder.handle(&received, &mut buffer);
     if reply == Reply::Slow {
-        reply = responder.handle_knowing(&received, &mut buffer, &UpstreamFacts::default());
+        reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamFacts::default());
     }
 
     let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
     assert_eq!(reply != Reply::Drop, is_query);
     let length = match reply {
         Reply::Send(length) => length,
-        Reply::Alias { octets, .. } => octets.into(),
+        Reply::Alias { length: bytes, .. } => bytes.into(),
         // The slow path needs the query intact.
         _ => return assert!(buffer.starts_with(query)),
     };

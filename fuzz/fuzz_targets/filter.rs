@@ -3,7 +3,7 @@
 #![no_main]
 
 use herald_api::filter::{
-    CatalogRow, Filter, HealthRow, NESTING_MAX, NodeRow, Row, ServiceRow, check_row,
+    CatalogRow, Filter, HealthRow, MAX_NESTING, NodeRow, Row, ServiceRow, check_row,
 };
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
@@ -35,7 +35,7 @@ fn evaluate<R: Row>(text: &str, row: &R) {
     };
     let matches = filter.takes(row);
     // The negation adds two levels, which must not exceed the limit.
-    if text.matches('(').count() + text.matches("not").count() + 2 < NESTING_MAX {
+    if text.matches('(').count() + text.matches("not").count() + 2 < MAX_NESTING {
         let negation = Filter::parse(&format!("not ({text})"), R::KIND).unwrap();
         assert_ne!(negation.takes(row), matches);
     }

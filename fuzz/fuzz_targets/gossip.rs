@@ -58,7 +58,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         drop(tags::Server::of(&member));
     }
     let mut state = Vec::new();
-    pool.write_exchange(false, true, &mut state);
+    pool.write_push_pull(false, true, &mut state);
     StreamMessage::decode(&state).expect("a peer accepts the pool's state");
     for (_, _, payload) in actions.packets() {
         let opened = CODECS.with_borrow_mut(|[codec, _]| codec.open(payload, &mut |_| {}));
@@ -101,7 +101,7 @@ fn stream(input: &[u8], settings: &Settings, deliver: &mut dyn FnMut(Input<'_>))
     let Some(Ok(message)) = content.as_deref().map(StreamMessage::decode) else {
         return;
     };
-    let encoded = message.to_octets();
+    let encoded = message.to_bytes();
     assert_eq!(StreamMessage::decode(&encoded).as_ref(), Ok(&message));
     if is_sampled(input) {
         let sealed = seal_stream(&encoded, settings, Some(&KEYRING));

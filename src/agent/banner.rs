@@ -19,10 +19,14 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
         first.map_or_else(|| "-1".to_owned(), |address| address.port().to_string())
     };
     let (http, dns) = (port(agent.http_addresses()), port(agent.dns_addresses()));
-    let client: Vec<String> = identity.client.iter().map(IpAddr::to_string).collect();
+    let client: Vec<String> = identity
+        .client_addresses
+        .iter()
+        .map(IpAddr::to_string)
+        .collect();
     let segment = if identity.server { "<all>" } else { "" };
     let Membership { lan, wan } = agent.membership();
-    let encrypted = lan.encrypted();
+    let encrypted = lan.is_encrypted();
     let lan = lan.address().port();
     // A client agent is not in the WAN pool, but shows the port it would use, as Consul does.
     let wan = wan.as_ref().map(Pool::address).or(identity.serf_wan);

@@ -12,7 +12,7 @@ use herald_base::task::Tasks;
 use herald_dns::Freshness;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
-use herald_gossip::tags::{Server, is_foreign_server};
+use herald_gossip::tags::{Server, is_non_herald_server};
 use herald_local::Local;
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Member, MemberStatus};
@@ -32,26 +32,26 @@ pub(super) fn open_api(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> (Api, Reader, Option<Views>) {
-    let servers = Servers::new(&config.calls, metrics, tasks);
-    servers.keep_spread(tasks);
+    let servers = Servers::new(&config.rpc_pool, metrics, tasks);
+    servers.start_rebalancing(tasks);
     let (writer, reader) = open_client();
-    let api = Api::through(config.api.clone(), servers.clone());
+    let api = Api::for_client(config.api.clone(), servers.clone());
     let freshness = Arc::clone(freshness);
-    let heard = move |ago| {
-        freshness.heard(ago);
+    let on_contact = move |ago| {
+        freshness.set_last_contact(ago);
         freshness.set_loaded();
     };
-    let views = api.start_views(writer, reader.clone(), heard, metrics, tasks);
-    let woken = views.clone();
+    let views = api.start_views(writer, reader.clone(), on_contact, metrics, tasks);
+    let views_handle = views.clone();
     let datacenter = config.identity.datacenter.clone();
-    follow(&membership.lan, datacenter, tasks, move |found| {
-        servers.set_consul(found.foreign);
+    watch_servers(&membership.lan, datacenter, tasks, move |found| {
+        servers.set_consul(found.has_consul);
         servers.set(&found.alive, &found.failed);
-        if !found.others {
+        if !found.alive_changed {
             return;
         }
         tracing::info!(target: "herald::agent", "servers to ask: {:?}", found.alive);
-        if let Some(views) = &woken {
+        if let Some(views) = &views_handle {
             views.servers_changed();
         }
     });
@@ -79,24 +79,24 @@ pub(super) fn other_servers(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Servers {
-    let servers = Servers::new(&config.calls, metrics, tasks);
-    let (followed, own) = (servers.clone(), config.api.address);
+    let servers = Servers::new(&config.rpc_pool, metrics, tasks);
+    let (tracked, own) = (servers.clone(), config.api.address);
     let datacenter = config.identity.datacenter.clone();
-    follow(lan, datacenter, tasks, move |found| {
+    watch_servers(lan, datacenter, tasks, move |found| {
         let mut others = found.alive.clone();
         others.retain(|address| *address != own);
-        followed.set(&others, &found.failed);
+        tracked.set(&others, &found.failed);
     });
     servers
 }
 
 /// Syncs the local services whenever the set of servers changes, since new servers may not know
 /// them.
-pub(super) fn tell_servers(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
+pub(super) fn sync_on_server_change(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
     let local = local.clone();
     let datacenter = config.identity.datacenter.clone();
-    follow(lan, datacenter, tasks, move |found| {
-        if found.others {
+    watch_servers(lan, datacenter, tasks, move |found| {
+        if found.alive_changed {
             local.servers_changed();
         }
     });
@@ -109,27 +109,30 @@ struct ServerAddresses {
     /// Addresses of failed servers that no alive server has taken over.
     failed: Vec<SocketAddr>,
     /// Whether the set of alive servers has changed.
-    others: bool,
+    alive_changed: bool,
     /// Whether a Consul server is alive.
-    foreign: bool,
+    has_consul: bool,
 }
 
 /// Spawns a task that calls `on_change` with the current servers whenever they change.
-fn follow(
+fn watch_servers(
     lan: &Pool,
     datacenter: Datacenter,
     tasks: &Tasks,
-    change: impl Fn(&ServerAddresses) + Send + 'static,
+    on_change: impl Fn(&ServerAddresses) + Send + 'static,
 ) {
     let lan = lan.clone();
     tasks.spawn(async move {
         let mut changed = lan.members_changed();
         let mut known = ServerAddresses::default();
         loop {
-            let mut found = find(&lan.members(), &datacenter);
-            found.others = found.alive != known.alive;
-            if found.others || found.failed != known.failed || found.foreign != known.foreign {
-                change(&found);
+            let mut found = server_addresses(&lan.members(), &datacenter);
+            found.alive_changed = found.alive != known.alive;
+            if found.alive_changed
+                || found.failed != known.failed
+                || found.has_consul != known.has_consul
+            {
+                on_change(&found);
                 known = found;
             }
             if changed.changed().await.is_err() {
@@ -139,10 +142,10 @@ fn follow(
     });
 }
 
-fn find(members: &[Member], datacenter: &Datacenter) -> ServerAddresses {
+fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddresses {
     let addresses = |status| {
-        let those = members.iter().filter(|member| member.status == status);
-        let servers = those.filter_map(Server::of);
+        let matching = members.iter().filter(|member| member.status == status);
+        let servers = matching.filter_map(Server::from_member);
         let servers = servers.filter(|server| server.datacenter == *datacenter);
         let mut addresses: Vec<_> = servers.map(|server| server.address).collect();
         addresses.sort_unstable();
@@ -152,12 +155,13 @@ fn find(members: &[Member], datacenter: &Datacenter) -> ServerAddresses {
     let alive = addresses(MemberStatus::Alive);
     let mut failed = addresses(MemberStatus::Failed);
     failed.retain(|address| !alive.contains(address));
-    let is_foreign = |it: &Member| it.status == MemberStatus::Alive && is_foreign_server(&it.tags);
+    let is_foreign =
+        |it: &Member| it.status == MemberStatus::Alive && is_non_herald_server(&it.tags);
     ServerAddresses {
         alive,
         failed,
-        others: false,
-        foreign: members.iter().any(is_foreign),
+        alive_changed: false,
+        has_consul: members.iter().any(is_foreign),
     }
 }
 
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_living_servers_of_the_datacenter_are_asked_and_failed_ones_given_up() {
+    fn lists_alive_and_failed_servers_of_the_datacenter() {
         let mut client = member("1", "dc1", MemberStatus::Alive);
         Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
         let members = [
@@ -202,7 +206,7 @@ mod tests {
             member("", "dc1", MemberStatus::Alive),
             client,
         ];
-        let found = find(&members, &"dc1".parse().unwrap());
+        let found = server_addresses(&members, &"dc1".parse().unwrap());
         let addresses = |ports: &[u16]| {
             let addresses = ports.iter().map(|port| (Ipv4Addr::LOCALHOST, *port).into());
             addresses.collect::<Vec<SocketAddr>>()

@@ -14,34 +14,34 @@ use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_http::control::{
-    ClusterServer, Control, Description, LeaveFuture, ReloadFuture, RemovalFuture, RemoveError,
+    AgentDescription, ClusterServer, Control, LeaveFuture, ReloadFuture, RemovalFuture, RemoveError,
 };
-use herald_raft::{Change, Raft, Role, Status};
+use herald_raft::{MembershipChange, Raft, Role, Status};
 use herald_types::{Member, NodeId};
 
-use super::leave::Leaver;
+use super::leave::LeaveCoordinator;
 use super::reload::Reloader;
-use super::{REVISION, VERSION, machine};
+use super::{REVISION, VERSION, host_info};
 use crate::config::Config;
 
 /// The agent's implementation of `Control`.
 #[derive(Debug)]
 pub(super) struct AgentControl {
-    description: Description,
+    description: AgentDescription,
     bootstrap: bool,
     data_dir: Option<PathBuf>,
     api: Api,
     raft: Option<Raft>,
     dns: Option<dns::Handle>,
     monitor: Monitor,
-    steering: Controls,
+    controls: Controls,
 }
 
 /// The handles that execute commands.
 #[derive(Debug)]
 pub(super) struct Controls {
     pub(super) membership: Membership,
-    pub(super) leaver: Arc<Leaver>,
+    pub(super) leaver: Arc<LeaveCoordinator>,
     pub(super) reloader: Arc<Reloader>,
 }
 
@@ -51,7 +51,7 @@ impl AgentControl {
         (api, raft): (Api, Option<Raft>),
         dns: Option<dns::Handle>,
         monitor: Monitor,
-        steering: Controls,
+        controls: Controls,
     ) -> Self {
         let identity = &config.identity;
         Self {
@@ -62,26 +62,26 @@ impl AgentControl {
             raft,
             dns,
             monitor,
-            steering,
+            controls,
         }
     }
 }
 
 impl Control for AgentControl {
-    fn description(&self) -> &Description {
+    fn description(&self) -> &AgentDescription {
         &self.description
     }
 
     fn configuration(&self) -> Arc<Value> {
-        self.steering.reloader.shown()
+        self.controls.reloader.debug_config()
     }
 
     fn reload(&self) -> ReloadFuture {
-        self.steering.reloader.begin()
+        self.controls.reloader.start()
     }
 
     fn leave(&self) -> LeaveFuture {
-        self.steering.leaver.begin()
+        self.controls.leaver.start()
     }
 
     fn members(&self, wan: bool) -> Vec<Member> {
@@ -93,8 +93,8 @@ impl Control for AgentControl {
         &self.monitor
     }
 
-    fn machine(&self) -> Value {
-        machine::describe(self.data_dir.as_deref())
+    fn host_info(&self) -> Value {
+        host_info::describe(self.data_dir.as_deref())
     }
 
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
@@ -107,18 +107,16 @@ impl Control for AgentControl {
                     ("version", VERSION.to_owned()),
                 ]),
             ),
-            ("consul", self.cluster()),
-            ("dns", self.queries()),
-            ("raft", self.log()),
-            ("runtime", runtime()),
-            ("serf_lan", self.figures(false)),
-            ("serf_wan", self.figures(true)),
+            ("consul", self.cluster_stats()),
+            ("dns", self.dns_stats()),
+            ("raft", self.raft_stats()),
+            ("runtime", runtime_stats()),
+            ("serf_lan", self.pool_stats(false)),
+            ("serf_wan", self.pool_stats(true)),
         ];
-        let filled = groups
-            .into_iter()
-            .filter(|(_, figures)| !figures.is_empty());
-        filled
-            .map(|(name, figures)| (name.to_owned(), figures))
+        let non_empty = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
+        non_empty
+            .map(|(name, stats)| (name.to_owned(), stats))
             .collect()
     }
 
@@ -138,7 +136,9 @@ impl Control for AgentControl {
                 let reason = "this agent is not a server".to_owned();
                 return Err(RemoveError { reason });
             };
-            let removed = raft.change(Change::Remove([id.into()].into())).await;
+            let removed = raft
+                .change_membership(MembershipChange::Remove([id.into()].into()))
+                .await;
             removed.map_err(|error| RemoveError {
                 reason: error.to_string(),
             })
@@ -152,18 +152,16 @@ fn milliseconds(time: Duration) -> String {
 }
 
 /// One group of statistics.
-type Group = BTreeMap<String, String>;
+type StatsGroup = BTreeMap<String, String>;
 
-fn group<const N: usize>(figures: [(&str, String); N]) -> Group {
-    let figures = figures.into_iter();
-    figures
-        .map(|(key, value)| (key.to_owned(), value))
-        .collect()
+fn group<const N: usize>(stats: [(&str, String); N]) -> StatsGroup {
+    let stats = stats.into_iter();
+    stats.map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 impl AgentControl {
     /// Returns the agent's role in the cluster.
-    fn cluster(&self) -> Group {
+    fn cluster_stats(&self) -> StatsGroup {
         let leader = self.api.leader();
         let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters()) else {
             let servers = self.api.known_servers().unwrap_or(0);
@@ -185,9 +183,9 @@ impl AgentControl {
     }
 
     /// Returns the UDP query counts. Every query is answered, shed or dropped.
-    fn queries(&self) -> Group {
+    fn dns_stats(&self) -> StatsGroup {
         let Some(dns) = &self.dns else {
-            return Group::new();
+            return StatsGroup::new();
         };
         let totals = dns.totals();
         group([
@@ -202,9 +200,9 @@ impl AgentControl {
     }
 
     /// Returns the Raft statistics, which are empty on a client agent.
-    fn log(&self) -> Group {
+    fn raft_stats(&self) -> StatsGroup {
         let Some(raft) = &self.raft else {
-            return Group::new();
+            return StatsGroup::new();
         };
         let status = raft.status();
         let voters = status.servers.iter().filter(|server| server.voter).count();
@@ -217,31 +215,33 @@ impl AgentControl {
                 contact.map_or("never".to_owned(), milliseconds),
             ),
             ("last_log_index", status.last_log.to_string()),
-            ("latest_configuration", configuration(&status)),
+            ("latest_configuration", format_raft_configuration(&status)),
             ("num_peers", voters.saturating_sub(1).to_string()),
-            ("state", state(&status).to_owned()),
+            ("state", raft_state_name(&status).to_owned()),
             ("term", status.term.to_string()),
         ])
     }
 
     fn pool(&self, wan: bool) -> Option<&Pool> {
-        let Membership { lan, wan: all } = &self.steering.membership;
+        let Membership { lan, wan: all } = &self.controls.membership;
         if wan { all.as_ref() } else { Some(lan) }
     }
 
     /// Returns a gossip pool's statistics.
-    fn figures(&self, wan: bool) -> Group {
-        let figures = self.pool(wan).map(Pool::figures);
-        figures.into_iter().flatten().collect()
+    fn pool_stats(&self, wan: bool) -> StatsGroup {
+        let stats = self.pool(wan).map(Pool::stats);
+        stats.into_iter().flatten().collect()
     }
 
     fn leads(&self) -> bool {
-        self.raft.as_ref().is_some_and(|raft| raft.status().leads())
+        self.raft
+            .as_ref()
+            .is_some_and(|raft| raft.status().is_leader())
     }
 }
 
 /// Returns the server's Raft state, under Consul's name where it has one.
-fn state(status: &Status) -> &'static str {
+fn raft_state_name(status: &Status) -> &'static str {
     match status.role {
         Role::Leader => "Leader",
         // A follower without a leader is looking for one.
@@ -253,7 +253,7 @@ fn state(status: &Status) -> &'static str {
 }
 
 /// Formats the Raft configuration as one line.
-fn configuration(status: &Status) -> String {
+fn format_raft_configuration(status: &Status) -> String {
     let servers = status.servers.iter().map(|server| {
         let suffrage = if server.voter { "Voter" } else { "Nonvoter" };
         let (id, address) = (server.id, server.peer.address);
@@ -263,7 +263,7 @@ fn configuration(status: &Status) -> String {
     format!("[{}]", servers.join(" "))
 }
 
-fn runtime() -> Group {
+fn runtime_stats() -> StatsGroup {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     group([
         ("arch", std::env::consts::ARCH.to_owned()),
@@ -273,9 +273,9 @@ fn runtime() -> Group {
 }
 
 /// Builds the agent's description of itself.
-fn describe(config: &Config) -> Description {
+fn describe(config: &Config) -> AgentDescription {
     let identity = &config.identity;
-    Description {
+    AgentDescription {
         node: identity.node.clone(),
         node_id: identity.node_id,
         datacenter: identity.datacenter.clone(),

@@ -4,27 +4,27 @@
 use herald_api::Api;
 use herald_base::task::Tasks;
 use herald_dns::Datacenters;
-use herald_gossip::admission::Wan;
+use herald_gossip::admission::WanAdmission;
 use herald_gossip::pool::Pool;
 use herald_raft::Raft;
 
 /// Keeps a server's DNS updated with the known datacenters.
-pub(super) fn follow(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
+pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
     let (datacenters, api, mut changed) = (datacenters.clone(), api.clone(), wan.members_changed());
-    let tell = move || datacenters.set(api.datacenters().unwrap_or_default());
-    tell();
+    let update = move || datacenters.set(api.datacenters().unwrap_or_default());
+    update();
     tasks.spawn(async move {
         while changed.changed().await.is_ok() {
-            tell();
+            update();
         }
     });
 }
 
 /// Makes the WAN pool reject servers that claim this datacenter's name but are in neither the LAN
 /// pool nor the cluster.
-pub(super) fn refuse_namesakes(rules: &Wan, lan: &Pool, raft: &Raft) {
+pub(super) fn reject_name_conflicts(rules: &WanAdmission, lan: &Pool, raft: &Raft) {
     let (lan, raft) = (lan.clone(), raft.clone());
-    rules.know_cluster(move |node| {
+    rules.set_cluster_filter(move |node| {
         let status = raft.status();
         status.is_initialized()
             && !status.servers.iter().any(|server| server.peer.name == node)

@@ -11,11 +11,11 @@ use crate::config::Config;
 
 /// From this connection limit upwards, the default per-address limit leaves enough for other
 /// clients.
-const PLACES_FEW: usize = 2_048;
+const LOW_CONNECTION_LIMIT: usize = 2_048;
 
 /// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
 /// there is none or it is unknown.
-pub(super) fn raise() -> Option<usize> {
+pub(super) fn raise_limit() -> Option<usize> {
     #[cfg(unix)]
     {
         use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -31,7 +31,7 @@ pub(super) fn raise() -> Option<usize> {
 /// connections an eighth, and check runs an eighth (most use one, programs two). The rest is for
 /// everything else, including one recursor query per 64. On a server, HTTP gets three eighths and
 /// agents a quarter, at one connection each.
-pub(super) fn share(
+pub(super) fn apportion(
     limit: usize,
     http: &mut http::Config,
     dns: Option<&mut dns::Config>,
@@ -39,53 +39,53 @@ pub(super) fn share(
     checks: &mut local::Limits,
 ) {
     let eighth = limit / 8;
-    let http_max = if rpc.is_some() {
+    let max_http = if rpc.is_some() {
         3 * eighth
     } else {
         4 * eighth
     };
-    http.connections_max = http.connections_max.min(http_max);
+    http.max_connections = http.max_connections.min(max_http);
     if let Some(rpc) = rpc {
-        rpc.connections_max = rpc.connections_max.min(2 * eighth);
+        rpc.max_connections = rpc.max_connections.min(2 * eighth);
     }
-    checks.runs_max = checks.runs_max.min(eighth.max(1));
+    checks.max_runs = checks.max_runs.min(eighth.max(1));
     if let Some(dns) = dns {
-        dns.tcp.connections_max = dns.tcp.connections_max.min(eighth);
-        dns.slow.forwarded_max = dns.slow.forwarded_max.min((eighth / 8).max(1));
+        dns.tcp.max_connections = dns.tcp.max_connections.min(eighth);
+        dns.slow.max_forwarded = dns.slow.max_forwarded.min((eighth / 8).max(1));
     }
 }
 
 /// With a low connection limit, caps any one address at three quarters of it, whatever is
 /// configured.
-pub(super) fn leave_room(config: &mut Config) {
-    let bound = |of_client: &mut usize, all: usize| {
-        if all < PLACES_FEW {
-            *of_client = (*of_client).min(all - all / 4);
+pub(super) fn cap_per_client_limits(config: &mut Config) {
+    let bound = |per_client: &mut usize, all: usize| {
+        if all < LOW_CONNECTION_LIMIT {
+            *per_client = (*per_client).min(all - all / 4);
         }
     };
     let http = &mut config.http;
-    let (limit, all) = (&mut http.client_connections_max, http.connections_max);
+    let (limit, all) = (&mut http.max_connections_per_client, http.max_connections);
     bound(&mut limit.remote, all);
     // The loopback default is high enough to exhaust even a limit that is not low.
     limit.loopback = limit.loopback.min(limit.remote.max(all - all / 4));
     if let Some(dns::Config { tcp, .. }) = &mut config.dns {
-        bound(&mut tcp.client_connections_max, tcp.connections_max);
+        bound(&mut tcp.max_client_connections, tcp.max_connections);
     }
     if let Some(rpc) = &mut config.rpc {
-        bound(&mut rpc.connections_of_client_max, rpc.connections_max);
+        bound(&mut rpc.max_conns_per_client, rpc.max_connections);
     }
 }
 
 /// Logs the effective connection limits if `limit` descriptors reduced them from `requested` to
 /// `effective`.
-pub(super) fn tell(limit: usize, asked: &Config, given: &Config) {
-    let places = |config: &Config| {
-        let dns = config.dns.as_ref().map(|dns| dns.tcp.connections_max);
-        let rpc = config.rpc.as_ref().map(|rpc| rpc.connections_max);
-        (config.http.connections_max, dns, rpc)
+pub(super) fn log_reduced_limits(limit: usize, requested: &Config, effective: &Config) {
+    let limits = |config: &Config| {
+        let dns = config.dns.as_ref().map(|dns| dns.tcp.max_connections);
+        let rpc = config.rpc.as_ref().map(|rpc| rpc.max_connections);
+        (config.http.max_connections, dns, rpc)
     };
-    let (http, dns, rpc) = places(given);
-    if (http, dns, rpc) == places(asked) {
+    let (http, dns, rpc) = limits(effective);
+    if (http, dns, rpc) == limits(requested) {
         return;
     }
     let agents = rpc.map(|count| format!("{count} of agents and servers, "));
@@ -104,51 +104,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_room_for_the_rest() {
+    fn low_limit_caps_connections_and_runs() {
         let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
         let mut checks = local::Limits::default();
-        share(1_024, &mut http, Some(&mut dns), None, &mut checks);
-        assert_eq!((http.connections_max, dns.tcp.connections_max), (512, 128));
-        assert_eq!(checks.runs_max, 128);
+        apportion(1_024, &mut http, Some(&mut dns), None, &mut checks);
+        assert_eq!((http.max_connections, dns.tcp.max_connections), (512, 128));
+        assert_eq!(checks.max_runs, 128);
     }
 
     #[test]
-    fn agents_have_room_of_their_own_on_a_server() {
+    fn server_reserves_a_share_for_agents() {
         let (mut http, mut checks) = (http::Config::default(), local::Limits::default());
         let mut rpc = rpc::Config {
             bind: ([127, 0, 0, 1], 0).into(),
-            connections_max: 16_384,
-            connections_of_client_max: 100,
+            max_connections: 16_384,
+            max_conns_per_client: 100,
             handshake_timeout: std::time::Duration::from_secs(5),
-            streams_max: 1,
-            request_octets_max: 1,
+            max_streams: 1,
+            max_request_bytes: 1,
             tls: None,
             tls_only: false,
         };
-        share(1_048_576, &mut http, None, Some(&mut rpc), &mut checks);
-        assert_eq!(rpc.connections_max, 16_384);
-        share(1_024, &mut http, None, Some(&mut rpc), &mut checks);
-        assert_eq!((http.connections_max, rpc.connections_max), (384, 256));
+        apportion(1_048_576, &mut http, None, Some(&mut rpc), &mut checks);
+        assert_eq!(rpc.max_connections, 16_384);
+        apportion(1_024, &mut http, None, Some(&mut rpc), &mut checks);
+        assert_eq!((http.max_connections, rpc.max_connections), (384, 256));
     }
 
     #[test]
-    fn a_high_limit_leaves_the_bounds_as_they_are() {
+    fn high_limit_changes_nothing() {
         let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
         let mut checks = local::Limits::default();
-        share(1_048_576, &mut http, Some(&mut dns), None, &mut checks);
-        assert_eq!(checks.runs_max, local::Limits::default().runs_max);
+        apportion(1_048_576, &mut http, Some(&mut dns), None, &mut checks);
+        assert_eq!(checks.max_runs, local::Limits::default().max_runs);
         assert_eq!(
-            http.connections_max,
-            http::Config::default().connections_max
+            http.max_connections,
+            http::Config::default().max_connections
         );
         assert_eq!(dns.tcp, dns::Config::default().tcp);
     }
 
     #[cfg(unix)]
     #[test]
-    fn the_soft_limit_becomes_the_hard_one() {
+    fn soft_limit_is_raised_to_hard_limit() {
         use nix::sys::resource::{Resource, getrlimit};
-        let limit = raise();
+        let limit = raise_limit();
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         assert_eq!(soft, hard);
         assert_eq!(limit, usize::try_from(hard).ok());

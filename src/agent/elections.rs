@@ -15,16 +15,16 @@ use herald_raft::Raft;
 pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let (lan, raft) = (lan.clone(), raft.clone());
     tasks.spawn(async move {
-        let mut status = raft.status_changed();
-        let mut told = None;
+        let mut status = raft.subscribe_status();
+        let mut announced_term = None;
         loop {
-            let won = status.wait_for(|status| status.leads() && told != Some(status.term));
+            let won = status.wait_for(|status| status.is_leader() && announced_term != Some(status.term));
             match won.await {
-                Ok(status) => told = Some(status.term),
+                Ok(status) => announced_term = Some(status.term),
                 Err(_) => return,
             }
             let payload = lan.name().as_bytes();
-            if let Err(error) = lan.fire(NEW_LEADER_EVENT, payload, false).await {
+            if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, false).await {
                 tracing::warn!(target: "herald::agent", "cannot tell others that this server leads: {error}");
             }
         }
@@ -32,8 +32,8 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
 }
 
 /// Triggers a sync of `local` with the catalog after each election.
-pub(super) fn follow(lan: &Pool, local: &Local, tasks: &Tasks) {
-    let (mut events, local) = (lan.events(), local.clone());
+pub(super) fn sync_on_election(lan: &Pool, local: &Local, tasks: &Tasks) {
+    let (mut events, local) = (lan.subscribe_events(), local.clone());
     tasks.spawn(async move {
         loop {
             match events.recv().await {

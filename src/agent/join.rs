@@ -7,12 +7,14 @@ use std::time::Duration;
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
-use herald_gossip::pool::{JoinFailure, JoinOutcome, Pool, Target, reasons, retry_join};
+use herald_gossip::pool::{
+    JoinFailure, JoinOutcome, JoinTarget, Pool, format_join_failures, retry_join,
+};
 use herald_gossip::tags::{Role, Server};
 use herald_raft::Raft;
 use herald_types::{Datacenter, Member, MemberStatus};
 
-use super::leave::{End, EndSignal};
+use super::leave::{ExitReason, ExitSignal};
 use crate::config::{Config, Join};
 
 /// Interval between searches for servers missing from the WAN pool. A member change also triggers
@@ -20,16 +22,16 @@ use crate::config::{Config, Join};
 const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum interval between two searches.
-const FLOOD_PAUSE: Duration = Duration::from_millis(200);
+const MIN_FLOOD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// None of the agents of `start_join` was reached. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot join the {pool} pool: {}", reasons(.failed))]
+#[error("cannot join the {pool} pool: {}", format_join_failures(.failed))]
 pub struct JoinError {
     /// `LAN` or `WAN`.
     pub pool: &'static str,
     /// Each target and why it was not reached.
-    pub failed: Vec<(Target, JoinFailure)>,
+    pub failed: Vec<(JoinTarget, JoinFailure)>,
 }
 
 /// Returns each pool with its display name and join settings.
@@ -48,7 +50,7 @@ fn pools<'a>(
 ///
 /// # Errors
 /// No target of one of the pools was reached.
-pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result<(), JoinError> {
+pub(super) async fn start_join(config: &Config, membership: &Membership) -> Result<(), JoinError> {
     for (name, join, pool) in pools(config, membership) {
         if join.start.is_empty() {
             continue;
@@ -68,29 +70,29 @@ pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result
 ///
 /// A server joins the WAN pool only once it is in a cluster. Before that it cannot tell its own
 /// datacenter from another of the same name.
-pub(super) fn again_and_again(
+pub(super) fn spawn_retry_join(
     config: &Config,
     (membership, raft): (&Membership, Option<&Raft>),
-    ending: &EndSignal,
+    exit: &ExitSignal,
     tasks: &Tasks,
 ) {
     for (name, join, pool) in pools(config, membership) {
         if join.retry.is_empty() {
             continue;
         }
-        let (join, pool, ending) = (join.clone(), pool.clone(), ending.clone());
-        let status = raft.filter(|_| name == "WAN").map(Raft::status_changed);
+        let (join, pool, exit) = (join.clone(), pool.clone(), exit.clone());
+        let status = raft.filter(|_| name == "WAN").map(Raft::subscribe_status);
         tasks.spawn(async move {
             if let Some(mut status) = status {
                 drop(status.wait_for(|status| status.is_initialized()).await);
             }
-            match retry_join(&pool, &join.retry, join.interval, join.attempts_max).await {
+            match retry_join(&pool, &join.retry, join.interval, join.max_attempts).await {
                 Ok(reached) => {
                     tracing::info!(target: "herald::agent", "joined the {name} pool by {reached} agents");
-                    while_lost(name, &join, &pool).await;
+                    rejoin_when_isolated(name, &join, &pool).await;
                 }
                 Err(error) => {
-                    ending.tell(End::Failed(format!("cannot join the {name} pool: {error}")));
+                    exit.trigger(ExitReason::Failed(format!("cannot join the {name} pool: {error}")));
                 }
             }
         });
@@ -99,20 +101,20 @@ pub(super) fn again_and_again(
 
 /// Rejoins whenever no other server is known, at most once per `retry_interval`. Returns when the
 /// pool stops.
-async fn while_lost(name: &str, join: &Join, pool: &Pool) {
+async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     let mut changed = pool.members_changed();
     let mut due = clock::now();
-    let mut told = false;
+    let mut logged = false;
     loop {
         changed.mark_unchanged();
         let lost = !knows_server(&pool.members(), pool.name());
-        told &= lost;
+        logged &= lost;
         if lost && due <= clock::now() {
             let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
             due = clock::now() + join.interval;
-            if reached == 0 && !told {
-                told = true;
-                let (interval, reasons) = (join.interval, reasons(&failed));
+            if reached == 0 && !logged {
+                logged = true;
+                let (interval, reasons) = (join.interval, format_join_failures(&failed));
                 tracing::info!(
                     target: "herald::agent",
                     "no other server is left in the {name} pool, and retry_join reaches nobody; \
@@ -133,11 +135,11 @@ async fn while_lost(name: &str, join: &Join, pool: &Pool) {
 /// Returns whether a server other than `own` is alive.
 fn knows_server(members: &[Member], own: &str) -> bool {
     let mut alive = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
-    alive.any(|member| member.name != own && Role::of(&member.tags) == Role::Server)
+    alive.any(|member| member.name != own && Role::from_tags(&member.tags) == Role::Server)
 }
 
 /// Flood-joins: joins every server of this datacenter that the LAN pool knows in the WAN pool too.
-pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tasks) {
+pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, tasks: &Tasks) {
     let Some(wan) = membership.wan.clone() else {
         return;
     };
@@ -146,7 +148,7 @@ pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tas
         let mut changed = lan.members_changed();
         loop {
             changed.mark_unchanged();
-            let targets = missing(&datacenter, &lan.members(), &wan.members());
+            let targets = missing_from_wan(&datacenter, &lan.members(), &wan.members());
             if !targets.is_empty() {
                 let JoinOutcome { failed, .. } = wan.join(&targets, true).await;
                 for (target, reason) in failed {
@@ -157,7 +159,7 @@ pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tas
                 }
             }
             // A flapping member must not turn this into a busy loop.
-            tokio::time::sleep(FLOOD_PAUSE).await;
+            tokio::time::sleep(MIN_FLOOD_INTERVAL).await;
             let next = tokio::time::timeout(FLOOD_INTERVAL, changed.changed()).await;
             if matches!(next, Ok(Err(_))) {
                 return;
@@ -168,16 +170,16 @@ pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tas
 
 /// Returns the WAN addresses of the servers of `datacenter` that are alive in the LAN pool but not
 /// in the WAN pool.
-fn missing(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<Target> {
+fn missing_from_wan(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<JoinTarget> {
     let alive = |member: &&Member| member.status == MemberStatus::Alive;
-    let is_there = |name: &str| {
-        let mut there = wan.iter().filter(alive);
-        there.any(|member| member.name == name)
+    let is_in_wan = |name: &str| {
+        let mut wan_members = wan.iter().filter(alive);
+        wan_members.any(|member| member.name == name)
     };
-    let servers = lan.iter().filter(alive).filter_map(Server::of);
+    let servers = lan.iter().filter(alive).filter_map(Server::from_member);
     servers
         .filter(|server| server.datacenter == *datacenter)
-        .filter(|server| !is_there(&format!("{}.{datacenter}", server.name)))
+        .filter(|server| !is_in_wan(&format!("{}.{datacenter}", server.name)))
         .filter_map(|server| {
             let port = server.wan_join_port?;
             Some(SocketAddr::new(server.address.ip(), port).to_string())
@@ -188,22 +190,22 @@ fn missing(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<Targe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use herald_gossip::tags::{Agent, AgentServer};
+    use herald_gossip::tags::{AgentTags, ServerTags};
     use herald_types::NodeId;
 
     fn server(node: &str, datacenter: &str, wan_join_port: Option<u16>) -> Member {
-        let agent = Agent {
+        let agent = AgentTags {
             node: node.parse().unwrap(),
             id: NodeId::random(),
             datacenter: datacenter.parse().unwrap(),
             version: "0.1.0".to_owned(),
-            server: Some(AgentServer {
+            server: Some(ServerTags {
                 port: 8300,
                 wan_join_port,
                 bootstrap: false,
                 expect: 0,
                 tls: false,
-                commands: 1,
+                max_command_kind: 1,
             }),
         };
         Member {
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_one_pool_knows_and_the_other_does_not_are_joined() {
+    fn lan_servers_missing_from_wan_are_joined() {
         let datacenter: Datacenter = "dc1".parse().unwrap();
         let mut failed = server("failed", "dc1", Some(3));
         failed.status = MemberStatus::Failed;
@@ -237,14 +239,14 @@ mod tests {
         let mut known = server("known.dc1", "dc1", None);
         let mut gone = server("gone.dc1", "dc1", None);
         gone.status = MemberStatus::Failed;
-        let targets = missing(&datacenter, &lan, &[known.clone(), gone]);
+        let targets = missing_from_wan(&datacenter, &lan, &[known.clone(), gone]);
         assert_eq!(targets, ["127.0.0.1:2", "[::1]:7"]);
         known.name = "known.dc2".to_owned();
-        assert_eq!(missing(&datacenter, &lan, &[known]).len(), 3);
+        assert_eq!(missing_from_wan(&datacenter, &lan, &[known]).len(), 3);
     }
 
     #[test]
-    fn a_server_counts_as_known_while_it_is_alive_and_another_one() {
+    fn only_another_alive_server_counts_as_known() {
         let mut other = server("other", "dc1", None);
         let mut client = server("client", "dc1", None);
         std::sync::Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());

@@ -53,7 +53,7 @@ pub(super) fn open(
         Ok(keyring) => Ok(Some(keyring)),
         Err(LoadError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
             if let Some(keyring) = &new {
-                make_directory(path)?;
+                create_parent_directory(path)?;
                 keyring.save(path)?;
             }
             Ok(new)
@@ -66,7 +66,7 @@ pub(super) fn open(
 }
 
 /// Creates the file's directory, accessible only to its owner, as Consul does.
-fn make_directory(file: &Path) -> Result<(), KeyringFileError> {
+fn create_parent_directory(file: &Path) -> Result<(), KeyringFileError> {
     let Some(directory) = file.parent() else {
         return Ok(());
     };
@@ -107,12 +107,12 @@ mod tests {
         }
     }
 
-    fn key(octet: u8) -> Key {
-        Key::new(&[octet; 16]).unwrap()
+    fn key(byte: u8) -> Key {
+        Key::new(&[byte; 16]).unwrap()
     }
 
     #[test]
-    fn the_given_key_makes_a_file_that_only_its_owner_reads() {
+    fn given_key_is_persisted_with_owner_only_access() {
         let directory = Directory::new();
         let file = directory.file();
         assert_eq!(open(Some(&file), None).unwrap(), None);
@@ -129,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn without_a_file_the_given_key_is_used_and_not_kept() {
+    fn given_key_is_used_without_a_file() {
         assert_eq!(open(None, None).unwrap(), None);
         let keyring = open(None, Some(&key(1))).unwrap();
         assert_eq!(keyring, Some(Keyring::new(key(1))));
     }
 
     #[test]
-    fn a_file_that_holds_something_else_is_not_replaced() {
+    fn invalid_file_is_not_overwritten() {
         let directory = Directory::new();
         let file = directory.file();
         fs::create_dir_all(file.parent().unwrap()).unwrap();

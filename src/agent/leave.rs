@@ -15,7 +15,7 @@ use herald_raft::{Raft, ServerId, Status};
 
 /// Why an agent exits without having received a signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ExitReason {
     /// It has left its pools on request.
     Left,
     /// It cannot continue, for the given human-readable reason.
@@ -24,26 +24,26 @@ pub enum End {
 
 /// Signals that the agent must exit. Clones share the signal.
 #[derive(Clone, Debug)]
-pub(super) struct EndSignal(Arc<watch::Sender<Option<End>>>);
+pub(super) struct ExitSignal(Arc<watch::Sender<Option<ExitReason>>>);
 
-impl EndSignal {
+impl ExitSignal {
     pub(super) fn new() -> Self {
         Self(Arc::new(watch::Sender::new(None)))
     }
 
     /// Requests the exit. The first reason wins.
-    pub(super) fn tell(&self, end: End) {
-        self.0.send_if_modified(|told| {
-            let first = told.is_none();
-            told.get_or_insert(end);
+    pub(super) fn trigger(&self, end: ExitReason) {
+        self.0.send_if_modified(|current| {
+            let first = current.is_none();
+            current.get_or_insert(end);
             first
         });
     }
 
     /// Waits until an exit is requested.
-    pub(super) async fn wait(&self) -> End {
-        let mut told = self.0.subscribe();
-        let end = told.wait_for(Option::is_some).await;
+    pub(super) async fn wait(&self) -> ExitReason {
+        let mut current = self.0.subscribe();
+        let end = current.wait_for(Option::is_some).await;
         let end = end.ok().and_then(|end| end.clone());
         end.expect("self holds the sender, and wait_for saw a reason")
     }
@@ -51,7 +51,7 @@ impl EndSignal {
 
 /// The progress of a leave.
 #[derive(Clone, Debug)]
-enum Progress {
+enum LeaveState {
     Member,
     Leaving,
     Left,
@@ -60,11 +60,11 @@ enum Progress {
 
 /// How long one of two voters waits for its removal, which the other cannot commit without its
 /// vote.
-const NEEDED: Duration = Duration::from_secs(30);
+const TWO_VOTER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server's Raft membership, which it gives up when it leaves.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct RaftMembership {
     /// The server's Raft ID.
     pub(super) id: ServerId,
     /// The server's Raft handle.
@@ -75,56 +75,56 @@ pub(super) struct Seat {
 
 /// Coordinates the agent's graceful leave.
 #[derive(Debug)]
-pub(super) struct Leaver {
+pub(super) struct LeaveCoordinator {
     membership: Membership,
     /// `None` on a client agent.
-    seat: Option<Seat>,
-    progress: watch::Sender<Progress>,
-    ending: EndSignal,
+    raft_membership: Option<RaftMembership>,
+    progress: watch::Sender<LeaveState>,
+    exit: ExitSignal,
     tasks: Tasks,
 }
 
-impl Leaver {
+impl LeaveCoordinator {
     pub(super) fn new(
         membership: Membership,
-        seat: Option<Seat>,
-        ending: EndSignal,
+        raft_membership: Option<RaftMembership>,
+        exit: ExitSignal,
         tasks: Tasks,
     ) -> Arc<Self> {
         Arc::new(Self {
             membership,
-            seat,
-            progress: watch::Sender::new(Progress::Member),
-            ending,
+            raft_membership,
+            progress: watch::Sender::new(LeaveState::Member),
+            exit,
             tasks,
         })
     }
 
     /// Starts the leave unless it has already started. It continues if the future is dropped, and
     /// makes the agent exit when it is done.
-    pub(super) fn begin(self: &Arc<Self>) -> LeaveFuture {
-        let mut told = self.progress.subscribe();
-        let begins = self.progress.send_if_modified(|progress| {
-            let begins = matches!(progress, Progress::Member | Progress::Failed(_));
-            if begins {
-                *progress = Progress::Leaving;
+    pub(super) fn start(self: &Arc<Self>) -> LeaveFuture {
+        let mut current = self.progress.subscribe();
+        let starts = self.progress.send_if_modified(|progress| {
+            let starts = matches!(progress, LeaveState::Member | LeaveState::Failed(_));
+            if starts {
+                *progress = LeaveState::Leaving;
             }
-            begins
+            starts
         });
-        if begins {
+        if starts {
             let leaver = Arc::clone(self);
             self.tasks.spawn(async move { leaver.leave().await });
         }
         let stopping = self.tasks.stopping();
         Box::pin(async move {
-            let over =
-                told.wait_for(|progress| matches!(progress, Progress::Left | Progress::Failed(_)));
+            let finished = current
+                .wait_for(|progress| matches!(progress, LeaveState::Left | LeaveState::Failed(_)));
             let progress = tokio::select! {
-                progress = over => progress.ok().map(|progress| progress.clone()),
+                progress = finished => progress.ok().map(|progress| progress.clone()),
                 () = stopping.cancelled() => None,
             };
             match progress {
-                Some(Progress::Failed(error)) => Err(error),
+                Some(LeaveState::Failed(error)) => Err(error),
                 Some(_) => Ok(()),
                 None => Err(LeaveError {
                     reason: "agent is stopping".to_owned(),
@@ -137,10 +137,10 @@ impl Leaver {
     /// knows this agent in its datacenter can be asked about it. Finally waits for the other
     /// servers to remove it from the cluster, for which they may need its vote.
     async fn leave(&self) {
-        if let Some(seat) = &self.seat {
+        if let Some(raft_membership) = &self.raft_membership {
             // The leader will ask this server to confirm the leave that gossip reports.
-            seat.raft.announce_leave();
-            seat.hand_over().await;
+            raft_membership.raft.announce_leave();
+            raft_membership.transfer_leadership().await;
         }
         let wan = self.membership.wan.as_ref();
         let pools = wan.map(|pool| ("WAN", pool)).into_iter();
@@ -148,40 +148,40 @@ impl Leaver {
             if let Err(error) = pool.leave().await {
                 let reason = format!("cannot leave the {name} pool: {error}");
                 tracing::error!(target: "herald::agent", "{reason}");
-                let failed = Progress::Failed(LeaveError { reason });
+                let failed = LeaveState::Failed(LeaveError { reason });
                 drop(self.progress.send_replace(failed));
                 return;
             }
             tracing::info!(target: "herald::agent", "left the {name} pool");
         }
-        if let Some(seat) = &self.seat {
-            seat.stay_until_removed().await;
+        if let Some(raft_membership) = &self.raft_membership {
+            raft_membership.wait_for_removal().await;
         }
-        drop(self.progress.send_replace(Progress::Left));
-        self.ending.tell(End::Left);
+        drop(self.progress.send_replace(LeaveState::Left));
+        self.exit.trigger(ExitReason::Left);
     }
 }
 
-impl Seat {
+impl RaftMembership {
     /// Returns whether this server is a voter, and not the only one.
-    fn has_others(&self, status: &Status) -> bool {
+    fn has_other_voters(&self, status: &Status) -> bool {
         let mut voters = status.servers.iter().filter(|server| server.voter);
-        votes(self.id, status) && voters.any(|server| server.id != self.id)
+        is_voter(self.id, status) && voters.any(|server| server.id != self.id)
     }
 
     /// Transfers leadership to another server, if this one leads.
-    async fn hand_over(&self) {
+    async fn transfer_leadership(&self) {
         let status = self.raft.status();
-        if !self.has_others(&status) {
+        if !self.has_other_voters(&status) {
             return;
         }
-        if let Some(voters) = without_majority(&status) {
+        if let Some(voters) = fragile_voter_count(&status) {
             tracing::warn!(
                 target: "herald::agent",
                 "leaves a cluster of {voters} servers: those that stay tolerate no failure"
             );
         }
-        if status.leads() && !self.raft.step_down().await {
+        if status.is_leader() && !self.raft.step_down().await {
             tracing::warn!(
                 target: "herald::agent",
                 "no other server takes the lead over: they elect one when this one is gone"
@@ -191,24 +191,25 @@ impl Seat {
 
     /// Waits until the other servers have removed this one. Waits longer if they need its vote for
     /// that, since they would otherwise be left without a leader.
-    async fn stay_until_removed(&self) {
+    async fn wait_for_removal(&self) {
         let status = self.raft.status();
-        if !self.has_others(&status) {
+        if !self.has_other_voters(&status) {
             return;
         }
         let voters = status.servers.iter().filter(|server| server.voter).count();
         let limit = if voters == 2 {
-            self.drain.max(NEEDED)
+            self.drain.max(TWO_VOTER_REMOVAL_TIMEOUT)
         } else {
             self.drain
         };
-        let mut status = self.raft.status_changed();
+        let mut status = self.raft.subscribe_status();
         // The server votes on its own removal, but may never learn that it was committed.
-        let asked = status.wait_for(|status| status.unsettled || !votes(self.id, status));
-        let asked = tokio::time::timeout(limit, asked).await.is_ok();
-        let removed = status.wait_for(|status| !votes(self.id, status));
+        let proposed =
+            status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
+        let proposed = tokio::time::timeout(limit, proposed).await.is_ok();
+        let removed = status.wait_for(|status| !is_voter(self.id, status));
         let removed = tokio::time::timeout(self.drain, removed).await.is_ok();
-        if !asked && !removed {
+        if !proposed && !removed {
             tracing::warn!(
                 target: "herald::agent",
                 "the other servers have not taken this one out of the cluster within {limit:?}: it \
@@ -218,13 +219,13 @@ impl Seat {
     }
 }
 
-fn votes(id: ServerId, status: &Status) -> bool {
+fn is_voter(id: ServerId, status: &Status) -> bool {
     let mut servers = status.servers.iter();
     servers.any(|server| server.id == id && server.voter)
 }
 
 /// Returns the number of voters if, with one fewer, the cluster would tolerate no failure.
-fn without_majority(status: &Status) -> Option<usize> {
+fn fragile_voter_count(status: &Status) -> Option<usize> {
     let voters = status.servers.iter().filter(|server| server.voter).count();
     (2..=3).contains(&voters).then_some(voters)
 }
@@ -234,17 +235,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_reason_to_end_is_the_one_that_is_told() {
-        let ending = EndSignal::new();
-        let (waiting, told) = (ending.clone(), ending.clone());
+    async fn first_exit_reason_wins() {
+        let exit = ExitSignal::new();
+        let (waiting, current) = (exit.clone(), exit.clone());
         let ((), end) = tokio::join!(
             async move {
-                told.tell(End::Failed("x".to_owned()));
-                told.tell(End::Left);
+                current.trigger(ExitReason::Failed("x".to_owned()));
+                current.trigger(ExitReason::Left);
             },
             waiting.wait()
         );
-        assert_eq!(end, End::Failed("x".to_owned()));
-        assert_eq!(ending.wait().await, end);
+        assert_eq!(end, ExitReason::Failed("x".to_owned()));
+        assert_eq!(exit.wait().await, end);
     }
 }

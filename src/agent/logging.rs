@@ -22,25 +22,25 @@ use herald_base::log::{self, FileError, Format, LogFile, Monitor};
 use crate::config::{Level, Log};
 
 /// Maximum bytes buffered during startup. Further lines are dropped.
-const HELD_OCTETS_MAX: usize = 256 * 1024;
+const MAX_BUFFERED_BYTES: usize = 256 * 1024;
 
 /// The most verbose level logged for libraries.
-const OTHERS_LEVEL_MAX: EventLevel = EventLevel::WARN;
+const MAX_LIBRARY_LEVEL: EventLevel = EventLevel::WARN;
 
 /// The log target of openraft. It warns about every unanswered request, several times a second
 /// while a server is down, and logs errors when stopped. `raft` and `gossip` log once what an
 /// operator needs, so only `trace` shows these.
-const CONSENSUS: &str = "openraft";
+const OPENRAFT_TARGET: &str = "openraft";
 
 /// The log writer. Lines go to the file immediately, and to standard output once the gate is
 /// opened. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Arc<Mutex<Output>>);
+pub struct LogGate(Arc<Mutex<Output>>);
 
 #[derive(Debug)]
 struct Output {
     /// Lines buffered until the gate opens, or `None` once it is open.
-    held: Option<Vec<u8>>,
+    buffered: Option<Vec<u8>>,
     file: Option<LogFile>,
     format: Format,
 }
@@ -48,17 +48,17 @@ struct Output {
 impl Default for Output {
     fn default() -> Self {
         Self {
-            held: Some(Vec::new()),
+            buffered: Some(Vec::new()),
             file: None,
             format: Format::Plain,
         }
     }
 }
 
-impl Gate {
+impl LogGate {
     /// Flushes the buffered lines. From now on, lines go straight to standard output.
     pub fn open(&self) {
-        if let Some(lines) = self.output().held.take() {
+        if let Some(lines) = self.output().buffered.take() {
             write_out(&lines);
         }
     }
@@ -77,7 +77,7 @@ impl Output {
             .map(|file| file.write(line.trim_ascii_start()));
         if let Some(Err(error)) = written {
             // Logging this through `tracing` would re-enter this writer.
-            let complaint = log::Event {
+            let error_event = log::Event {
                 time: Utc::new(clock::since_epoch()),
                 level: EventLevel::ERROR,
                 module: "agent",
@@ -85,16 +85,16 @@ impl Output {
                 fields: &[],
             };
             if self.format == Format::Plain {
-                self.show(b"    ");
+                self.write_stdout(b"    ");
             }
-            self.show(complaint.line(self.format).as_bytes());
+            self.write_stdout(error_event.to_line(self.format).as_bytes());
         }
-        self.show(line);
+        self.write_stdout(line);
     }
 
-    fn show(&mut self, line: &[u8]) {
-        match self.held.as_mut() {
-            Some(lines) if lines.len() + line.len() <= HELD_OCTETS_MAX => {
+    fn write_stdout(&mut self, line: &[u8]) {
+        match self.buffered.as_mut() {
+            Some(lines) if lines.len() + line.len() <= MAX_BUFFERED_BYTES => {
                 lines.extend_from_slice(line);
             }
             Some(_) => {}
@@ -103,7 +103,7 @@ impl Output {
     }
 }
 
-impl io::Write for &Gate {
+impl io::Write for &LogGate {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.output().write(line);
         Ok(line.len())
@@ -120,8 +120,8 @@ fn write_out(lines: &[u8]) {
     drop(out.write_all(lines).and_then(|()| out.flush()));
 }
 
-impl<'a> MakeWriter<'a> for Gate {
-    type Writer = &'a Gate;
+impl<'a> MakeWriter<'a> for LogGate {
+    type Writer = &'a LogGate;
     fn make_writer(&'a self) -> Self::Writer {
         self
     }
@@ -129,9 +129,9 @@ impl<'a> MakeWriter<'a> for Gate {
 
 /// A handle for changing the log level. Clones control the same log.
 #[derive(Clone, Debug)]
-pub struct Dial(reload::Handle<Targets, Registry>);
+pub struct LevelHandle(reload::Handle<Targets, Registry>);
 
-impl Dial {
+impl LevelHandle {
     /// Sets the log level.
     pub fn set(&self, level: Level) {
         if let Err(error) = self.0.reload(targets(level)) {
@@ -142,9 +142,9 @@ impl Dial {
 
 /// An agent's handles to the process's log.
 #[derive(Clone, Debug, Default)]
-pub struct Access {
+pub struct LogHandles {
     /// Controls the log level. `None` if the agent does not own the log.
-    pub dial: Option<Dial>,
+    pub level: Option<LevelHandle>,
     /// The listeners of `/v1/agent/monitor`. They get nothing unless a log feeds them.
     pub monitor: Monitor,
 }
@@ -154,14 +154,14 @@ pub struct Access {
 ///
 /// # Errors
 /// The log file cannot be created.
-pub fn install(log: &Log, gate: &Gate) -> Result<Access, FileError> {
+pub fn install(log: &Log, gate: &LogGate) -> Result<LogHandles, FileError> {
     let file = log.file.clone().map(LogFile::create).transpose()?;
     let monitor = Monitor::default();
-    let (subscriber, dial) = subscriber(log, gate.clone(), &monitor);
+    let (subscriber, level_handle) = subscriber(log, gate.clone(), &monitor);
     gate.output().file = file;
     let installed = tracing::subscriber::set_global_default(subscriber).is_ok();
-    Ok(Access {
-        dial: installed.then_some(dial),
+    Ok(LogHandles {
+        level: installed.then_some(level_handle),
         monitor,
     })
 }
@@ -169,10 +169,10 @@ pub fn install(log: &Log, gate: &Gate) -> Result<Access, FileError> {
 /// Builds the subscriber. Each of its two layers has its own filter.
 fn subscriber(
     log: &Log,
-    gate: Gate,
+    gate: LogGate,
     monitor: &Monitor,
-) -> (impl Subscriber + Send + Sync + use<>, Dial) {
-    let (wanted, handle) = reload::Layer::new(targets(log.level));
+) -> (impl Subscriber + Send + Sync + use<>, LevelHandle) {
+    let (level_filter, handle) = reload::Layer::new(targets(log.level));
     let format = if log.json {
         Format::Json
     } else {
@@ -180,12 +180,14 @@ fn subscriber(
     };
     gate.output().format = format;
     let lines = tracing_subscriber::fmt::layer()
-        .event_format(Layout { format })
+        .event_format(LineFormatter { format })
         .with_writer(gate)
-        .with_filter(wanted);
-    let heard = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
-    let subscriber = tracing_subscriber::registry().with(lines).with(heard);
-    (subscriber, Dial(handle))
+        .with_filter(level_filter);
+    let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
+    let subscriber = tracing_subscriber::registry()
+        .with(lines)
+        .with(monitor_layer);
+    (subscriber, LevelHandle(handle))
 }
 
 fn targets(level: Level) -> Targets {
@@ -203,15 +205,15 @@ fn targets(level: Level) -> Targets {
     };
     Targets::new()
         .with_target("herald", level)
-        .with_target(CONSENSUS, consensus)
-        .with_default(level.min(LevelFilter::from_level(OTHERS_LEVEL_MAX)))
+        .with_target(OPENRAFT_TARGET, consensus)
+        .with_default(level.min(LevelFilter::from_level(MAX_LIBRARY_LEVEL)))
 }
 
-struct Layout {
+struct LineFormatter {
     format: Format,
 }
 
-impl<S, N> FormatEvent<S, N> for Layout
+impl<S, N> FormatEvent<S, N> for LineFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -222,7 +224,7 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let line = with_event(event, |event| event.line(self.format));
+        let line = with_event(event, |event| event.to_line(self.format));
         if self.format == Format::Plain {
             // Indent the line under the startup messages.
             writer.write_str("    ")?;
@@ -245,13 +247,13 @@ struct MonitorFilter(Monitor);
 
 impl MonitorFilter {
     fn wants(&self, metadata: &Metadata<'_>) -> bool {
-        let grave = *metadata.level() <= OTHERS_LEVEL_MAX;
-        let level = if metadata.target().starts_with(CONSENSUS) {
+        let is_severe = *metadata.level() <= MAX_LIBRARY_LEVEL;
+        let level = if metadata.target().starts_with(OPENRAFT_TARGET) {
             EventLevel::TRACE
         } else {
             *metadata.level()
         };
-        self.0.wants(level) && (grave || is_own(metadata.target()))
+        self.0.is_enabled(level) && (is_severe || is_herald_target(metadata.target()))
     }
 }
 
@@ -269,21 +271,21 @@ impl<S> Filter<S> for MonitorFilter {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        let verbosity = self.0.verbosity();
+        let verbosity = self.0.max_level();
         Some(verbosity.map_or(LevelFilter::OFF, LevelFilter::from_level))
     }
 }
 
 /// Returns whether the target belongs to herald rather than a library.
-fn is_own(target: &str) -> bool {
+fn is_herald_target(target: &str) -> bool {
     target == "herald" || target.starts_with("herald::") || target.starts_with("herald_")
 }
 
 /// Converts a `tracing` event to a log event and passes it to `f`.
-fn with_event<R>(event: &Event<'_>, take: impl FnOnce(&log::Event<'_>) -> R) -> R {
+fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
     let mut fields = Fields::default();
     event.record(&mut fields);
-    take(&log::Event {
+    f(&log::Event {
         time: Utc::new(clock::since_epoch()),
         level: *event.metadata().level(),
         module: module(event.metadata().target()),
@@ -327,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verbose_events_are_made_only_while_somebody_listens() {
+    fn verbose_events_are_enabled_only_while_monitored() {
         let (monitor, log) = (
             Monitor::default(),
             Log {
@@ -336,7 +338,7 @@ mod tests {
                 file: None,
             },
         );
-        let (subscriber, _dial) = subscriber(&log, Gate::default(), &monitor);
+        let (subscriber, _dial) = subscriber(&log, LogGate::default(), &monitor);
         // Libraries may always warn, at most as much as the agent itself.
         assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::ERROR));
         let listener = monitor.listen(EventLevel::TRACE, Format::Plain).unwrap();
@@ -346,9 +348,13 @@ mod tests {
     }
 
     #[test]
-    fn only_herald_itself_is_heard_at_verbose_levels() {
-        assert!(is_own("herald") && is_own("herald::agent") && is_own("herald_http"));
-        assert!(!is_own("heralds") && !is_own("hyper"));
+    fn targets_are_classified_by_module() {
+        assert!(
+            is_herald_target("herald")
+                && is_herald_target("herald::agent")
+                && is_herald_target("herald_http")
+        );
+        assert!(!is_herald_target("heralds") && !is_herald_target("hyper"));
         assert_eq!(module("herald::agent::join"), "agent");
         assert_eq!(module("herald_http::server"), "http");
         assert_eq!(module("herald_base::tls"), "tls");

@@ -8,25 +8,25 @@
 //!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
 
-mod answers;
 mod banner;
 mod client;
 mod control;
 mod datacenters;
 mod descriptors;
+mod dns_setup;
 mod elections;
+mod host_info;
 mod join;
 mod keyring_file;
 mod leave;
 pub mod logging;
-mod machine;
 mod networks;
 mod pid_file;
 mod pools;
-mod process;
+mod process_metrics;
 mod reload;
 mod servers;
-mod shared;
+mod state;
 mod streaming;
 
 use std::io;
@@ -34,7 +34,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_api::{Api, Methods, methods};
+use herald_api::{Api, RpcService, methods};
 use herald_base::activation;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -57,7 +57,7 @@ pub use banner::{GREETING, banner};
 pub use herald_raft::{RecoverError, StoppedServer};
 pub use join::JoinError;
 pub use keyring_file::KeyringFileError;
-pub use leave::End;
+pub use leave::ExitReason;
 pub use pid_file::PidFileError;
 pub use pools::PoolsError;
 
@@ -72,11 +72,11 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
 };
 
 /// How long requests and queries in flight may drain when the agent stops.
-const DRAIN_FRONT: Duration = Duration::from_millis(1_400);
+const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// Timeout for transferring leadership to another server.
-const HAND_OVER: Duration = Duration::from_millis(500);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long each further layer may take to stop.
-const DRAIN_BACK: Duration = Duration::from_millis(250);
+const LAYER_STOP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The agent failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +95,7 @@ pub enum StartError {
     Definitions(#[from] local::FilesError),
     /// The DNS settings are inconsistent.
     #[error(transparent)]
-    Answers(#[from] dns::SettingsError),
+    DnsSettings(#[from] dns::SettingsError),
     /// A static zone cannot be loaded.
     #[error(transparent)]
     Zones(#[from] dns::ZonesError),
@@ -136,9 +136,9 @@ struct Layers {
 impl Layers {
     /// Stops the layers front to back, so that work in flight still has its dependencies.
     async fn stop(&self) -> bool {
-        let front = self.front.stop(DRAIN_FRONT).await;
-        let middle = self.middle.stop(DRAIN_BACK).await;
-        let back = self.back.stop(DRAIN_BACK).await;
+        let front = self.front.stop(FRONT_DRAIN_TIMEOUT).await;
+        let middle = self.middle.stop(LAYER_STOP_TIMEOUT).await;
+        let back = self.back.stop(LAYER_STOP_TIMEOUT).await;
         front && middle && back
     }
 }
@@ -160,8 +160,8 @@ struct Handles {
     rpc: Option<SocketAddr>,
     local: Local,
     membership: Membership,
-    leaver: Arc<leave::Leaver>,
-    ending: leave::EndSignal,
+    leaver: Arc<leave::LeaveCoordinator>,
+    exit: leave::ExitSignal,
     reloader: Arc<reload::Reloader>,
 }
 
@@ -172,7 +172,7 @@ impl Agent {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: &Config) -> Result<Self, StartError> {
-        Self::start_logged(config, logging::Access::default()).await
+        Self::start_with_log(config, logging::LogHandles::default()).await
     }
 
     /// Starts an agent with access to the log, so that reloads can set its level and
@@ -180,10 +180,13 @@ impl Agent {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start_logged(config: &Config, log: logging::Access) -> Result<Self, StartError> {
+    pub async fn start_with_log(
+        config: &Config,
+        log: logging::LogHandles,
+    ) -> Result<Self, StartError> {
         let layers = Layers::default();
         // Box the large future, or every caller's future would be large too.
-        let started = match Box::pin(start_parts(config, log, &layers)).await {
+        let started = match Box::pin(start_components(config, log, &layers)).await {
             Ok(handles) => config
                 .pid_file
                 .clone()
@@ -237,18 +240,18 @@ impl Agent {
     /// Leaves the pools, like [`Control::leave`]. Starts immediately and continues even if the
     /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
-        self.handles.leaver.begin()
+        self.handles.leaver.start()
     }
 
     /// Waits until the agent must exit on its own, because it has left or cannot continue.
-    pub async fn ended(&self) -> End {
-        self.handles.ending.wait().await
+    pub async fn wait_for_exit(&self) -> ExitReason {
+        self.handles.exit.wait().await
     }
 
     /// Reloads the configuration, like [`Control::reload`]. Starts immediately and continues even
     /// if the future is dropped.
     pub fn reload(&self) -> ReloadFuture {
-        self.handles.reloader.begin()
+        self.handles.reloader.start()
     }
 
     /// Stops accepting, drains work in flight, and stops every task and thread. Takes at most 2.5
@@ -257,13 +260,13 @@ impl Agent {
     /// A leader first transfers leadership, so that no client waits for an election.
     pub async fn stop(self) -> bool {
         if let Some(raft) = &self.handles.raft
-            && raft.status().leads()
+            && raft.status().is_leader()
         {
-            drop(tokio::time::timeout(HAND_OVER, raft.step_down()).await);
+            drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);
         }
-        let ended = self.layers.stop().await;
+        let finished = self.layers.stop().await;
         drop(self.pid_file);
-        ended
+        finished
     }
 }
 
@@ -271,29 +274,29 @@ impl Agent {
     clippy::too_many_lines,
     reason = "the start order is clearest in one function"
 )]
-async fn start_parts(
+async fn start_components(
     config: &Config,
-    log: logging::Access,
+    log: logging::LogHandles,
     layers: &Layers,
 ) -> Result<Handles, StartError> {
-    let metrics = Metrics::named(config.metrics.clone());
+    let metrics = Metrics::with_naming(config.metrics.clone());
     let (config, listener) = prepare(config)?;
     let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
-    process::show(&metrics);
+    process_metrics::register(&metrics);
     // Open storage before joining the pools: the directory may be in use, or the log corrupt.
     let registrations = open_directory(config).await?;
-    let server = shared::open_server(config, &metrics, layers).await?;
-    let wan_rules = admission::Wan::new(config.identity.datacenter.clone());
+    let server = state::open_server(config, &metrics, layers).await?;
+    let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
-    let ending = leave::EndSignal::new();
-    let opened = shared::open(config, server, &membership, &metrics, layers).await?;
+    let exit = leave::ExitSignal::new();
+    let opened = state::open(config, server, &membership, &metrics, layers).await?;
     let (api, raft) = (opened.api, opened.raft);
-    let seat = servers::seat(config, raft.as_ref());
-    let leaver = leave::Leaver::new(
+    let raft_membership = servers::raft_membership(config, raft.as_ref());
+    let leaver = leave::LeaveCoordinator::new(
         membership.clone(),
-        seat,
-        ending.clone(),
+        raft_membership,
+        exit.clone(),
         layers.back.clone(),
     );
     let (lan, middle) = (&membership.lan, &layers.middle);
@@ -301,22 +304,20 @@ async fn start_parts(
     let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
-        datacenters::refuse_namesakes(&wan_rules, lan, raft);
+        datacenters::reject_name_conflicts(&wan_rules, lan, raft);
         servers::announce_stop(&membership, raft, middle);
         // Not earlier, or DNS would deny that this node's services exist.
-        servers::keep_fresh(config.raft.id, raft, &opened.freshness, middle);
+        servers::track_freshness(config.raft.id, raft, &opened.freshness, middle);
     }
     let started = opened.dns;
     let dns = started.as_ref().map(|started| started.handle.clone());
     let explainer = started.as_ref().map(|started| started.explainer.clone());
-    let parts = reload::Parts {
+    let parts = reload::ReloadTargets {
         local: local.clone(),
-        answers: started.map(|started| started.answers),
+        dns_settings: started.map(|started| started.settings),
         capacity: Arc::clone(api.capacity()),
-        rpc_connections_of_client_max: listener
-            .as_ref()
-            .map(rpc::Listener::connections_of_client_max),
-        dial: log.dial,
+        max_rpc_connections_per_client: listener.as_ref().map(rpc::Listener::max_conns_per_client),
+        log_level: log.level,
         tasks: layers.front.clone(),
     };
     let reloader = Arc::new(reload::Reloader::new(config, parts));
@@ -331,10 +332,14 @@ async fn start_parts(
             reloader: Arc::clone(&reloader),
         },
     ));
-    networks::follow(&reloader, &layers.middle);
-    let events = events::start(membership.lan.events(), local.clone(), &layers.middle);
-    let methods = Methods::new(api.clone(), membership.clone());
-    let handlers = handlers(methods, raft.as_ref());
+    networks::watch_interfaces(&reloader, &layers.middle);
+    let events = events::start(
+        membership.lan.subscribe_events(),
+        local.clone(),
+        &layers.middle,
+    );
+    let methods = RpcService::new(api.clone(), membership.clone());
+    let handlers = rpc_handlers(methods, raft.as_ref());
     let reader = opened.reader;
     client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
@@ -351,22 +356,16 @@ async fn start_parts(
         let node = &config.identity.node;
         exec::start(node, &events, http.client(), &metrics, &layers.front);
     }
-    reloader.started(http.clone(), watches);
+    reloader.set_started(http.clone(), watches);
     if let Some(listener) = listener {
         if let Some(raft) = &raft {
-            servers::doubt_absent(config, &membership.lan, (reader, raft), &listener, middle);
+            servers::start_reachability(config, &membership.lan, (reader, raft), &listener, middle);
         }
         listener.serve(handlers, &metrics, &layers.front);
     }
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
-    join_others(
-        config,
-        (&membership, raft.as_ref()),
-        &ending,
-        &layers.middle,
-    )
-    .await?;
+    join_others(config, (&membership, raft.as_ref()), &exit, &layers.middle).await?;
     Ok(Handles {
         raft,
         dns,
@@ -375,13 +374,13 @@ async fn start_parts(
         local,
         membership,
         leaver,
-        ending,
+        exit,
         reloader,
     })
 }
 
 /// Returns the connection handlers of the agent RPC.
-fn handlers(methods: Methods, raft: Option<&raft::Raft>) -> rpc::Handlers {
+fn rpc_handlers(methods: RpcService, raft: Option<&raft::Raft>) -> rpc::Handlers {
     rpc::Handlers {
         service: Arc::new(methods),
         raft: raft.map(raft::Raft::handler),
@@ -391,14 +390,14 @@ fn handlers(methods: Methods, raft: Option<&raft::Raft>) -> rpc::Handlers {
 /// Settles what must be known before any component starts: each one's share of the file
 /// descriptors, and the agent RPC port, which gossip advertises.
 fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
-    let asked = config;
-    let mut config = asked.clone();
-    if let Some(limit) = descriptors::raise() {
+    let requested = config;
+    let mut config = requested.clone();
+    if let Some(limit) = descriptors::raise_limit() {
         let (dns, rpc) = (config.dns.as_mut(), config.rpc.as_mut());
         let checks = &mut config.local.limits;
-        descriptors::share(limit, &mut config.http, dns, rpc, checks);
-        descriptors::leave_room(&mut config);
-        descriptors::tell(limit, asked, &config);
+        descriptors::apportion(limit, &mut config.http, dns, rpc, checks);
+        descriptors::cap_per_client_limits(&mut config);
+        descriptors::log_reduced_limits(limit, requested, &config);
     }
     let listener = config.rpc.clone().map(rpc::Listener::bind).transpose()?;
     if let Some(listener) = &listener {
@@ -419,16 +418,16 @@ async fn start_local(
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
     let members = lan.clone();
-    let mut own = config.local.clone();
-    own.sync.nodes = NodeCount::new(move || {
+    let mut local_config = config.local.clone();
+    local_config.sync.nodes = NodeCount::new(move || {
         let members = members.members();
         let alive = members.iter();
         alive.filter(|it| it.status == MemberStatus::Alive).count()
     });
-    let local = local::start_on(registrations, own, api, metrics, tasks)?;
-    elections::follow(lan, &local, tasks);
+    let local = local::start_with_storage(registrations, local_config, api, metrics, tasks)?;
+    elections::sync_on_election(lan, &local, tasks);
     if !config.identity.server {
-        client::tell_servers(config, lan, &local, tasks);
+        client::sync_on_server_change(config, lan, &local, tasks);
     }
     // Load even if the files define nothing: persisted registrations wait for this.
     let limits = config.local.limits.clone();
@@ -443,7 +442,7 @@ async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
     let open = move || {
         let registrations = local::Storage::open(config.local.data_dir.as_deref());
         let registrations = registrations.map_err(local::StartError::from)?;
-        config.identity.keep_node_id()?;
+        config.identity.persist_node_id()?;
         Ok(registrations)
     };
     // This does blocking file I/O.
@@ -454,7 +453,7 @@ async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
 
 async fn start_pools(
     config: &Config,
-    wan_rules: admission::Wan,
+    wan_rules: admission::WanAdmission,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
@@ -471,11 +470,11 @@ async fn start_pools(
 async fn join_others(
     config: &Config,
     (membership, raft): (&Membership, Option<&raft::Raft>),
-    ending: &leave::EndSignal,
+    exit: &leave::ExitSignal,
     tasks: &Tasks,
 ) -> Result<(), StartError> {
-    join::again_and_again(config, (membership, raft), ending, tasks);
-    join::flood(config.identity.datacenter.clone(), membership, tasks);
-    join::at_start(config, membership).await?;
+    join::spawn_retry_join(config, (membership, raft), exit, tasks);
+    join::spawn_flood_join(config.identity.datacenter.clone(), membership, tasks);
+    join::start_join(config, membership).await?;
     Ok(())
 }

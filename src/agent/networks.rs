@@ -11,15 +11,15 @@ use crate::config::Config;
 
 /// Interval at which the interfaces are polled. Until the next poll, hosts on a new network get the
 /// normal size limit and retry over TCP.
-const PERIOD: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Polls the interfaces for as long as the agent runs.
-pub(super) fn follow(reloader: &Arc<Reloader>, tasks: &Tasks) {
+pub(super) fn watch_interfaces(reloader: &Arc<Reloader>, tasks: &Tasks) {
     let reloader = Arc::clone(reloader);
     tasks.spawn(async move {
         loop {
-            tokio::time::sleep(PERIOD).await;
-            reloader.set_own_networks(Config::own_networks()).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            reloader.set_own_networks(Config::local_networks()).await;
         }
     });
 }

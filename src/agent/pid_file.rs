@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_not_followed() {
+    fn symlink_is_not_followed() {
         let name = format!("herald-pid-{}", std::process::id());
         let path = std::env::temp_dir().join(&name);
         let other = std::env::temp_dir().join(format!("{name}-other"));

@@ -10,7 +10,7 @@ use herald_gossip::admission::{self, Admission};
 use herald_gossip::keyring::Keyring;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::{self, Pool, Scope};
-use herald_gossip::serf::Own;
+use herald_gossip::serf::LocalNode;
 use herald_gossip::swim::Name;
 use herald_gossip::tags;
 use herald_gossip::wire;
@@ -21,7 +21,7 @@ use super::keyring_file::{self, KeyringFileError};
 use crate::config::{self, Config, Gossip, Identity};
 
 /// Maximum streams that a pool serves concurrently.
-const STREAMS_MAX: usize = 128;
+const MAX_STREAMS: usize = 128;
 
 /// The pools failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -46,20 +46,20 @@ pub enum PoolsError {
 /// [`PoolsError`].
 pub(super) fn start(
     config: &Config,
-    wan_rules: admission::Wan,
+    wan_rules: admission::WanAdmission,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, PoolsError> {
     let (identity, gossip) = (&config.identity, &config.gossip);
-    let lan_keys = keys("LAN", &gossip.lan, gossip)?;
+    let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
     let wan = match &gossip.wan {
-        Some(wan) => Some((wan, keys("WAN", wan, gossip)?)),
+        Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
         None => None,
     };
-    let mut own = own(identity, config.tls.tells());
+    let mut own = agent_tags(identity, config.tls.advertises_tls());
     let wan = match (wan, own.wan_tags()) {
         (Some((wan, keys)), Some(tags)) => {
-            let own = Own {
+            let own = LocalNode {
                 name: own.wan_name().into(),
                 address: wan.advertise,
                 tags,
@@ -77,12 +77,13 @@ pub(super) fn start(
         server.wan_join_port = wan.as_ref().map(|pool| pool.address().port());
     }
     let lan = &gossip.lan;
-    let admission: Arc<dyn Admission> = Arc::new(admission::Lan::new(&own, lan.advertise.ip()));
+    let admission: Arc<dyn Admission> =
+        Arc::new(admission::LanAdmission::new(&own, lan.advertise.ip()));
     let config = pool_config(
         Scope::Lan,
         gossip,
         lan,
-        Own {
+        LocalNode {
             name: Name::from(own.node.as_str()),
             address: lan.advertise,
             tags: own.lan_tags(),
@@ -97,7 +98,7 @@ pub(super) fn start(
     Ok(Membership { lan, wan })
 }
 
-fn keys(
+fn load_keyring(
     name: &str,
     pool: &config::Pool,
     gossip: &Gossip,
@@ -115,17 +116,17 @@ fn keys(
 }
 
 /// Returns this agent as its tags describe it. The WAN port is not known yet.
-fn own(identity: &Identity, tls: bool) -> tags::Agent {
-    let server = || tags::AgentServer {
+fn agent_tags(identity: &Identity, tls: bool) -> tags::AgentTags {
+    let server = || tags::ServerTags {
         port: identity.server_address.port(),
         wan_join_port: None,
         // A dev-mode server also bootstraps alone, so no other cluster adds it.
         bootstrap: identity.bootstrap || identity.development,
-        expect: identity.expect,
+        expect: identity.bootstrap_expect,
         tls,
-        commands: store::KIND_NEWEST,
+        max_command_kind: store::LATEST_KIND,
     };
-    tags::Agent {
+    tags::AgentTags {
         node: identity.node.clone(),
         id: identity.node_id,
         datacenter: identity.datacenter.clone(),
@@ -138,16 +139,16 @@ fn pool_config(
     scope: Scope,
     gossip: &Gossip,
     pool: &config::Pool,
-    own: Own,
+    own: LocalNode,
     keyring: Option<Keyring>,
-) -> pool::Config {
-    pool::Config {
+) -> pool::GossipPoolConfig {
+    pool::GossipPoolConfig {
         scope,
         bind: pool.bind,
         own,
         swim: pool.swim.clone(),
         serf: pool.serf.clone(),
-        wire: wire::Settings {
+        wire: wire::WireSettings {
             label: [].into(),
             compress: true,
             verify_incoming: gossip.verify_incoming,
@@ -157,7 +158,7 @@ fn pool_config(
         keyring_file: pool.keyring_file.clone(),
         snapshot: pool.snapshot.clone(),
         rejoin_after_leave: gossip.rejoin_after_leave,
-        allowed: pool.allowed.clone(),
-        streams_max: STREAMS_MAX,
+        allowed_networks: pool.allowed.clone(),
+        max_streams: MAX_STREAMS,
     }
 }

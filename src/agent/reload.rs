@@ -19,26 +19,26 @@ use herald_http::control::{ReloadError, ReloadFuture};
 use herald_local::{FilesError, Local};
 use herald_types::Network;
 
-use super::answers::{Answers, NextAnswers};
 use super::descriptors;
-use super::logging::Dial;
-use crate::config::{Config, ConfigError, KeyValues};
+use super::dns_setup::{ActiveDnsSettings, PendingDnsSettings};
+use super::logging::LevelHandle;
+use crate::config::{Config, ConfigError, RestartKeys};
 use crate::watch::Watches;
 
 /// Maximum reloads running or queued.
-const RELOADS_MAX: usize = 16;
+const MAX_RELOADS: usize = 16;
 
 /// The components that a reload updates.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct ReloadTargets {
     pub(super) local: Local,
-    pub(super) answers: Option<Answers>,
+    pub(super) dns_settings: Option<ActiveDnsSettings>,
     /// The catalog's memory limits.
     pub(super) capacity: Arc<Capacity>,
     /// The per-address connection limit of the agent RPC, on a server.
-    pub(super) rpc_connections_of_client_max: Option<Arc<AtomicUsize>>,
+    pub(super) max_rpc_connections_per_client: Option<Arc<AtomicUsize>>,
     /// The log level, if this agent owns the process's log.
-    pub(super) dial: Option<Dial>,
+    pub(super) log_level: Option<LevelHandle>,
     /// Runs the reloads.
     pub(super) tasks: Tasks,
 }
@@ -46,14 +46,14 @@ pub(super) struct Parts {
 /// Reloads the configuration, one at a time.
 #[derive(Debug)]
 pub(super) struct Reloader {
-    parts: Parts,
+    targets: ReloadTargets,
     /// Set once HTTP and the watches, which start last, are running.
     front: OnceLock<(http::Handle, Watches)>,
     /// The configured values at startup.
-    started: KeyValues,
+    initial_values: RestartKeys,
     running: Mutex<Config>,
-    shown: ArcSwap<Value>,
-    turns: Arc<Semaphore>,
+    debug_config: ArcSwap<Value>,
+    permits: Arc<Semaphore>,
 }
 
 /// A reload failed, and changed nothing.
@@ -64,47 +64,47 @@ enum ReloadFailure {
     #[error(transparent)]
     Definitions(#[from] FilesError),
     #[error(transparent)]
-    Answers(#[from] dns::SettingsError),
+    DnsSettings(#[from] dns::SettingsError),
     #[error("the agent is still starting")]
     Starting,
     #[error("reading the configuration was aborted")]
-    GivenUp,
+    Aborted,
 }
 
 impl Reloader {
     /// Creates a reloader for an agent running with `config`.
-    pub(super) fn new(config: &Config, parts: Parts) -> Self {
+    pub(super) fn new(config: &Config, targets: ReloadTargets) -> Self {
         Self {
-            parts,
+            targets,
             front: OnceLock::new(),
-            started: config.written.clone(),
-            shown: ArcSwap::from_pointee(config.shown()),
+            initial_values: config.restart_keys.clone(),
+            debug_config: ArcSwap::from_pointee(config.to_debug_json()),
             running: Mutex::new(config.clone()),
-            turns: Arc::new(Semaphore::new(RELOADS_MAX)),
+            permits: Arc::new(Semaphore::new(MAX_RELOADS)),
         }
     }
 
     /// Enables reloads, once HTTP is running.
-    pub(super) fn started(&self, http: http::Handle, watches: Watches) {
+    pub(super) fn set_started(&self, http: http::Handle, watches: Watches) {
         drop(self.front.set((http, watches)));
     }
 
     /// Returns the active configuration, for display.
-    pub(super) fn shown(&self) -> Arc<Value> {
-        self.shown.load_full()
+    pub(super) fn debug_config(&self) -> Arc<Value> {
+        self.debug_config.load_full()
     }
 
     /// Starts a reload and returns a future of its result, which is also logged. The reload
     /// continues if the future is dropped, so a cancelled request cannot stop it halfway.
-    pub(super) fn begin(self: &Arc<Self>) -> ReloadFuture {
-        let Ok(turn) = Arc::clone(&self.turns).try_acquire_owned() else {
+    pub(super) fn start(self: &Arc<Self>) -> ReloadFuture {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             let reason =
-                format!("{RELOADS_MAX} reloads are already in progress, which is the limit");
+                format!("{MAX_RELOADS} reloads are already in progress, which is the limit");
             return Box::pin(std::future::ready(Err(ReloadError { reason })));
         };
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let reloader = Arc::clone(self);
-        self.parts.tasks.spawn(async move {
+        self.targets.tasks.spawn(async move {
             let result = reloader.reload().await;
             match &result {
                 Ok(()) => tracing::info!(target: "herald::agent", "configuration reloaded"),
@@ -116,13 +116,13 @@ impl Reloader {
             let result = result.map_err(|reason| ReloadError {
                 reason: reason.to_string(),
             });
-            drop(tell.send(result));
-            drop(turn);
+            drop(sender.send(result));
+            drop(permit);
         });
         let stopping = || ReloadError {
             reason: "agent is stopping".to_owned(),
         };
-        Box::pin(async move { told.await.unwrap_or_else(|_| Err(stopping())) })
+        Box::pin(async move { receiver.await.unwrap_or_else(|_| Err(stopping())) })
     }
 
     async fn reload(&self) -> Result<(), ReloadFailure> {
@@ -130,34 +130,37 @@ impl Reloader {
         let (http, watches) = self.front.get().ok_or(ReloadFailure::Starting)?;
         let flags = running.flags.clone();
         let read = tokio::task::spawn_blocking(move || Config::load(&flags));
-        let new = read.await.map_err(|_| ReloadFailure::GivenUp)??;
+        let new = read.await.map_err(|_| ReloadFailure::Aborted)??;
         let warnings = new.warnings.iter();
         for warning in warnings.filter(|warning| !running.warnings.contains(warning)) {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
-        let keys = self.started.needing_restart(&new.written).join(", ");
+        let keys = self
+            .initial_values
+            .needing_restart(&new.restart_keys)
+            .join(", ");
         let mut next = running.reloaded(&new);
-        descriptors::leave_room(&mut next);
-        let answers = self.answers(&next)?;
+        descriptors::cap_per_client_limits(&mut next);
+        let dns_settings = self.prepare_dns_settings(&next)?;
         let limits = next.local.limits.clone();
-        self.parts.local.load(&next.definitions, limits).await?;
+        self.targets.local.load(&next.definitions, limits).await?;
         // Nothing below can fail, so the reload applies completely from here on.
-        if let (Some(running), Some(settings)) = (&self.parts.answers, answers) {
-            running.store(settings);
+        if let (Some(running), Some(settings)) = (&self.targets.dns_settings, dns_settings) {
+            running.apply(settings);
         }
-        super::shared::limit_memory(&self.parts.capacity, &next);
-        http.set_client_connections_max(next.http.client_connections_max);
-        if let (Some(max), Some(rpc)) = (&self.parts.rpc_connections_of_client_max, &next.rpc) {
-            max.store(rpc.connections_of_client_max, Ordering::Relaxed);
+        super::state::apply_memory_limits(&self.targets.capacity, &next);
+        http.set_max_connections_per_client(next.http.max_connections_per_client);
+        if let (Some(max), Some(rpc)) = (&self.targets.max_rpc_connections_per_client, &next.rpc) {
+            max.store(rpc.max_conns_per_client, Ordering::Relaxed);
         }
-        if let Some(dial) = &self.parts.dial {
-            dial.set(next.log.level);
+        if let Some(log_level) = &self.targets.log_level {
+            log_level.set(next.log.level);
         }
         watches.load(&next.watches);
-        self.shown.store(Arc::new(next.shown()));
+        self.debug_config.store(Arc::new(next.to_debug_json()));
         let meta = next.local.node.meta.clone();
         *running = next;
-        self.parts.local.set_meta(meta).await;
+        self.targets.local.set_meta(meta).await;
         if !keys.is_empty() {
             tracing::warn!(
                 target: "herald::agent",
@@ -170,15 +173,15 @@ impl Reloader {
     /// Updates DNS with the current networks of the host's interfaces.
     pub(super) async fn set_own_networks(&self, networks: Vec<Network>) {
         let mut running = self.running.lock().await;
-        if running.answers.own_networks == networks {
+        if running.dns_options.local_networks == networks {
             return;
         }
-        running.answers.own_networks = networks;
-        match self.answers(&running) {
+        running.dns_options.local_networks = networks;
+        match self.prepare_dns_settings(&running) {
             Ok(None) => {}
             Ok(Some(settings)) => {
-                if let Some(answers) = &self.parts.answers {
-                    answers.store(settings);
+                if let Some(dns_settings) = &self.targets.dns_settings {
+                    dns_settings.apply(settings);
                 }
             }
             Err(error) => tracing::error!(
@@ -188,8 +191,13 @@ impl Reloader {
         }
     }
 
-    fn answers(&self, next: &Config) -> Result<Option<NextAnswers>, dns::SettingsError> {
-        let answers = self.parts.answers.as_ref();
-        answers.map(|it| it.prepare(&next.answers)).transpose()
+    fn prepare_dns_settings(
+        &self,
+        next: &Config,
+    ) -> Result<Option<PendingDnsSettings>, dns::SettingsError> {
+        let dns_settings = self.targets.dns_settings.as_ref();
+        dns_settings
+            .map(|it| it.prepare(&next.dns_options))
+            .transpose()
     }
 }

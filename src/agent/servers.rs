@@ -14,28 +14,28 @@ use herald_dns::Freshness;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
-use herald_leader::{self as leader, OwnServer};
-use herald_raft::{Peers, Raft, Role, ServerId, Status};
+use herald_leader::{self as leader, LocalServer};
+use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
 use herald_rpc as rpc;
 use herald_store::Reader;
 use herald_types::{Datacenter, MemberStatus};
 
-use super::leave::Seat;
+use super::leave::RaftMembership;
 use crate::config::Config;
 
 /// How often DNS is updated with the last leader contact: a fraction of the age at which an answer
 /// is stale.
-const FRESHNESS: Duration = Duration::from_millis(200);
+const FRESHNESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long startup waits for a server that bootstraps alone to become the leader.
-const LEAD: Duration = Duration::from_secs(2);
+const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Resolves server IDs to their addresses in gossip.
 struct GossipPeers(Pool);
 
-impl Peers for GossipPeers {
+impl AddressHints for GossipPeers {
     fn address(&self, id: ServerId) -> Option<SocketAddr> {
         let members = self.0.members();
-        let servers = members.iter().filter_map(tags::Server::of);
+        let servers = members.iter().filter_map(tags::Server::from_member);
         let mut same = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
         // A renamed machine has two members with the same ID; prefer the alive one.
         let last = same
@@ -46,20 +46,20 @@ impl Peers for GossipPeers {
 }
 
 /// Returns the address resolver for Raft.
-pub(super) fn peers(lan: &Pool) -> Arc<dyn Peers> {
+pub(super) fn peers(lan: &Pool) -> Arc<dyn AddressHints> {
     Arc::new(GossipPeers(lan.clone()))
 }
 
 /// Builds the local server's cluster settings.
-fn own(config: &Config) -> OwnServer {
+fn local_server(config: &Config) -> LocalServer {
     let identity = &config.identity;
-    OwnServer {
+    LocalServer {
         id: config.raft.id,
         peer: config.raft.peer.clone(),
         datacenter: identity.datacenter.clone(),
         bootstrap: identity.bootstrap || identity.development,
-        expect: identity.expect,
-        joins: {
+        bootstrap_expect: identity.bootstrap_expect,
+        has_join_addresses: {
             let join = &config.gossip.lan.join;
             !(join.start.is_empty() && join.retry.is_empty())
         },
@@ -70,31 +70,31 @@ fn own(config: &Config) -> OwnServer {
 /// Starts cluster bootstrap and autopilot. A server that bootstraps alone is the leader when this
 /// returns, so that later components find one.
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
-    let own = own(config);
-    let alone = own.bootstrap && !own.joins && !raft.status().is_initialized();
+    let own = local_server(config);
+    let alone = own.bootstrap && !own.has_join_addresses && !raft.status().is_initialized();
     leader::start_servers(own, lan.clone(), raft, tasks);
     if alone {
-        let mut status = raft.status_changed();
-        let leads = status.wait_for(|status| status.leads());
+        let mut status = raft.subscribe_status();
+        let leads = status.wait_for(|status| status.is_leader());
         // After a timeout the server keeps trying, and whatever needs a leader reports that.
-        drop(tokio::time::timeout(LEAD, leads).await);
+        drop(tokio::time::timeout(LEADERSHIP_TIMEOUT, leads).await);
     }
 }
 
 /// Limits writes to the operation kinds that all servers of the datacenter advertise in gossip.
-pub(super) fn follow_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
+pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
     let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
-    api.write_up_to(leader::newest_kind(&datacenter, &lan.members()));
+    api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
     tasks.spawn(async move {
         while changed.changed().await.is_ok() {
-            api.write_up_to(leader::newest_kind(&datacenter, &lan.members()));
+            api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
         }
     });
 }
 
 /// Marks nodes as unreachable when their agents vanish and their connections to this server close.
-pub(super) fn doubt_absent(
+pub(super) fn start_reachability(
     config: &Config,
     lan: &Pool,
     (reader, raft): (Reader, &Raft),
@@ -102,14 +102,21 @@ pub(super) fn doubt_absent(
     tasks: &Tasks,
 ) {
     let (config, lan) = (config.leader.clone(), lan.clone());
-    leader::start_doubts(config, lan, reader, raft.clone(), listener.ended(), tasks);
+    leader::start_reachability(
+        config,
+        lan,
+        reader,
+        raft.clone(),
+        listener.subscribe_disconnects(),
+        tasks,
+    );
 }
 
 /// Tags this server in its pools once its Raft has stopped, since it stays alive in gossip and no
 /// agent could tell otherwise. `tasks` must stop before Raft's, or a normal shutdown would set the
 /// tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
-    let (Membership { lan, wan }, mut status) = (membership.clone(), raft.status_changed());
+    let (Membership { lan, wan }, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {
         if status.wait_for(|it| it.role == Role::Stopped).await.is_err() {
             return;
@@ -129,8 +136,8 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
 }
 
 /// Returns the server's Raft membership, which it gives up when it leaves.
-pub(super) fn seat(config: &Config, raft: Option<&Raft>) -> Option<Seat> {
-    raft.map(|raft| Seat {
+pub(super) fn raft_membership(config: &Config, raft: Option<&Raft>) -> Option<RaftMembership> {
+    raft.map(|raft| RaftMembership {
         id: config.raft.id,
         raft: raft.clone(),
         drain: config.leave.drain,
@@ -138,18 +145,23 @@ pub(super) fn seat(config: &Config, raft: Option<&Raft>) -> Option<Seat> {
 }
 
 /// Keeps `freshness`, the staleness of the state that DNS serves, up to date.
-pub(super) fn keep_fresh(own: ServerId, raft: &Raft, freshness: &Arc<Freshness>, tasks: &Tasks) {
+pub(super) fn track_freshness(
+    own: ServerId,
+    raft: &Raft,
+    freshness: &Arc<Freshness>,
+    tasks: &Tasks,
+) {
     let status = raft.status();
-    tell(own, &status, freshness);
-    tasks.spawn(follow(own, raft.clone(), Arc::clone(freshness)));
+    update_freshness(own, &status, freshness);
+    tasks.spawn(freshness_loop(own, raft.clone(), Arc::clone(freshness)));
 }
 
-async fn follow(own: ServerId, raft: Raft, freshness: Arc<Freshness>) {
-    let mut status = raft.status_changed();
+async fn freshness_loop(own: ServerId, raft: Raft, freshness: Arc<Freshness>) {
+    let mut status = raft.subscribe_status();
     loop {
-        tell(own, &raft.status(), &freshness);
+        update_freshness(own, &raft.status(), &freshness);
         tokio::select! {
-            () = tokio::time::sleep(FRESHNESS) => {}
+            () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
             () = changed(&mut status) => {}
         }
     }
@@ -162,14 +174,14 @@ async fn changed(status: &mut watch::Receiver<Arc<Status>>) {
     }
 }
 
-fn tell(own: ServerId, status: &Status, freshness: &Freshness) {
+fn update_freshness(own: ServerId, status: &Status, freshness: &Freshness) {
     if status.has_state(own) {
         freshness.set_loaded();
     }
-    if status.leads() {
-        freshness.lead();
+    if status.is_leader() {
+        freshness.set_leader();
     } else {
-        freshness.heard(status.last_contact(clock::now()).unwrap_or(Duration::MAX));
+        freshness.set_last_contact(status.last_contact(clock::now()).unwrap_or(Duration::MAX));
     }
 }
 
@@ -196,10 +208,10 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_has_a_state_once_it_has_caught_up() {
+    fn new_server_has_state_once_caught_up() {
         let has = |status: &Status| status.has_state(ServerId(1));
-        let learner = |lacking, committed| Status {
-            lacking,
+        let learner = |log_incomplete, committed| Status {
+            log_incomplete,
             committed: Index(committed),
             ..status(Role::Learner, false, 7)
         };
@@ -214,17 +226,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_leads_is_fresh_and_who_never_heard_of_a_leader_is_very_old() {
+    async fn leader_is_fresh_and_no_leader_contact_is_stale() {
         let freshness = Freshness::new();
-        tell(ServerId(1), &status(Role::Leader, true, 1), &freshness);
-        assert!(freshness.leads() && freshness.is_loaded());
-        tell(ServerId(1), &status(Role::Follower, true, 1), &freshness);
-        assert!(freshness.age() >= Freshness::UNHEARD);
+        update_freshness(ServerId(1), &status(Role::Leader, true, 1), &freshness);
+        assert!(freshness.is_leader() && freshness.is_loaded());
+        update_freshness(ServerId(1), &status(Role::Follower, true, 1), &freshness);
+        assert!(freshness.age() >= Freshness::MAX_AGE);
         let heard = Status {
-            heard: Some(clock::now()),
+            last_heard: Some(clock::now()),
             ..status(Role::Follower, true, 1)
         };
-        tell(ServerId(1), &heard, &freshness);
-        assert!(freshness.age() < FRESHNESS && !freshness.leads());
+        update_freshness(ServerId(1), &heard, &freshness);
+        assert!(freshness.age() < FRESHNESS_INTERVAL && !freshness.is_leader());
     }
 }

@@ -12,23 +12,23 @@ use herald_gossip::tags::{self, Build};
 use herald_types::Member;
 
 /// The first release that uses streaming by default.
-const SINCE: Build = Build {
+const FIRST_STREAMING_RELEASE: Build = Build {
     major: 1,
     minor: 10,
     patch: 0,
 };
 /// Minimum interval between two scans of the members.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs one warning for each such member of the LAN pool, and another if its version changes.
-pub(super) fn warn(lan: &Pool, tasks: &Tasks) {
+pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
     let lan = lan.clone();
     tasks.spawn(async move {
         let mut changed = lan.members_changed();
         let mut known = BTreeSet::new();
         loop {
             changed.mark_unchanged();
-            let now = streaming(&lan.members());
+            let now = streaming_members(&lan.members());
             for (name, build) in now.difference(&known) {
                 tracing::warn!(
                     target: "herald::agent",
@@ -38,7 +38,7 @@ pub(super) fn warn(lan: &Pool, tasks: &Tasks) {
                 );
             }
             known = now;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             if changed.changed().await.is_err() {
                 return;
             }
@@ -47,13 +47,13 @@ pub(super) fn warn(lan: &Pool, tasks: &Tasks) {
 }
 
 /// Returns the names and versions of the members that use streaming by default.
-fn streaming(members: &[Member]) -> BTreeSet<(String, String)> {
+fn streaming_members(members: &[Member]) -> BTreeSet<(String, String)> {
     let others = members
         .iter()
         .filter(|member| !tags::is_herald(&member.tags));
     let builds = others.filter_map(|member| {
         let build = Build::find(member.tags.get("build")?)?;
-        (build >= SINCE).then(|| (member.name.clone(), build.to_string()))
+        (build >= FIRST_STREAMING_RELEASE).then(|| (member.name.clone(), build.to_string()))
     });
     builds.collect()
 }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn consul_agents_from_1_10_on_are_warned_of() {
+    fn consul_agents_from_1_10_are_reported() {
         let members = [
             member("old", &[("build", "1.9.17:abc")]),
             member("first", &[("build", "1.10.0:27de64da")]),
@@ -86,7 +86,7 @@ mod tests {
             member("herald", &[("build", "1.21.4:"), ("impl", "herald/0.1.0")]),
             member("serf", &[("role", "web")]),
         ];
-        let found: Vec<_> = streaming(&members).into_iter().collect();
+        let found: Vec<_> = streaming_members(&members).into_iter().collect();
         let expected = [("first", "1.10.0"), ("new", "1.21.4")];
         assert_eq!(
             found,

@@ -9,10 +9,10 @@ use serde::Deserialize;
 
 use herald_client::http::encode;
 
-use super::connection::{Connection, ServerRead, parameter, with_query};
+use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::table::{row, table};
-use super::text::{escape, pairs};
-use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
+use super::text::{escape, format_pairs};
+use super::{Command, Definition, Exit, block_on, commands, dispatch_subcommand, flags, print};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
     "datacenters" => datacenters(DatacentersOptions): "Lists all known datacenters",
@@ -22,14 +22,14 @@ pub(super) const COMMANDS: [Command; 3] = commands! {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let about = "Shows the contents of the catalog.";
-    dispatch_below("catalog", about, &COMMANDS, arguments)
+    dispatch_subcommand("catalog", about, &COMMANDS, arguments)
 }
 
 /// Lists all known datacenters.
 #[derive(Debug, clap::Parser)]
 struct DatacentersOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 fn datacenters(arguments: &[String]) -> Result<(), Exit> {
@@ -45,9 +45,9 @@ fn datacenters(arguments: &[String]) -> Result<(), Exit> {
 #[derive(Debug, clap::Parser)]
 struct NodesOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// Show full IDs, tagged addresses and metadata.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     detailed: bool,
@@ -109,7 +109,7 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
         let mut row = row![node.name, id, node.address, node.datacenter];
         if options.detailed {
             let maps = [node.tagged_addresses, node.meta];
-            row.extend(maps.map(|map| pairs(&map.unwrap_or_default(), ", ")));
+            row.extend(maps.map(|map| format_pairs(&map.unwrap_or_default(), ", ")));
         }
         rows.push(row);
     }
@@ -132,9 +132,9 @@ fn meta_parameters(conditions: &[String]) -> anyhow::Result<Vec<String>> {
 #[derive(Debug, clap::Parser)]
 struct ServicesOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// Only instances that match this filter expression; agents accept it only with -node.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
@@ -174,7 +174,7 @@ fn services(arguments: &[String]) -> Result<(), Exit> {
             let path = with_query(&format!("/v1/catalog/node/{}", encode(node)), &parameters);
             let found: Option<NodeServices> =
                 block_on(client.get(&path))?.context("Error listing services")?;
-            by_name(found)
+            tags_by_service(found)
         }
         None => block_on(client.get(&with_query("/v1/catalog/services", &parameters)))?
             .context("Error listing services")?,
@@ -195,7 +195,7 @@ fn services(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-fn by_name(found: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
+fn tags_by_service(found: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
     for (_, instance) in found.into_iter().flat_map(|node| node.services) {
         let tags = services.entry(instance.service).or_default();

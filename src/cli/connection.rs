@@ -12,15 +12,15 @@ pub(super) use herald_client::http::with_query;
 use herald_client::http::{HttpAddress, HttpClient, encode};
 
 /// Timeout for one request.
-const LIMIT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default HTTP address of an agent.
-const ADDRESS: &str = "127.0.0.1:8500";
+const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
 /// The HTTP port to assume when only an agent's RPC address is given.
-const PORT: u16 = 8500;
+const DEFAULT_HTTP_PORT: u16 = 8500;
 
 /// Flags shared by every command that talks to an agent.
 #[derive(Debug, clap::Args)]
-pub(super) struct Connection {
+pub(super) struct ConnectionFlags {
     /// CA file for verifying the agent's certificate. Also `HERALD_CACERT` or `CONSUL_CACERT`.
     /// Default: the system's CAs.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
@@ -56,7 +56,7 @@ pub(super) struct Connection {
 
 /// Flags shared by commands that read replicated state.
 #[derive(Debug, clap::Args)]
-pub(super) struct ServerRead {
+pub(super) struct ReadFlags {
     /// Datacenter to query. Default: the agent's own.
     #[arg(long, value_name = "name")]
     pub(super) datacenter: Option<String>,
@@ -65,19 +65,19 @@ pub(super) struct ServerRead {
     pub(super) stale: bool,
 }
 
-impl Connection {
+impl ConnectionFlags {
     /// Builds an HTTP client for the agent. Flags override environment variables, which override
     /// the defaults.
     pub(super) fn client(&self) -> Result<HttpClient> {
         let address = self.address()?;
-        let mut client = HttpClient::new(address.clone(), self.read_token()?, LIMIT);
+        let mut client = HttpClient::new(address.clone(), self.read_token()?, REQUEST_TIMEOUT);
         if let Some(credentials) = value("HTTP_AUTH") {
             let (user, password) = credentials.split_once(':').unwrap_or((&credentials, ""));
             client.credentials = Some((user.to_owned(), password.to_owned()));
         }
         if address.is_secure() {
             client.tls = Some(TlsClient::new(&self.tls()?)?);
-        } else if let Some(flag) = self.flag_of_tls() {
+        } else if let Some(flag) = self.first_tls_flag() {
             eprintln!("{flag} has no effect: {address} is queried without TLS");
         }
         Ok(client)
@@ -97,7 +97,7 @@ impl Connection {
             },
         };
         Ok(if switch("HTTP_SSL")? == Some(true) {
-            address.over_tls()
+            address.with_tls()
         } else {
             address
         })
@@ -129,7 +129,7 @@ impl Connection {
     }
 
     /// Returns the first TLS-only flag that is set.
-    fn flag_of_tls(&self) -> Option<&'static str> {
+    fn first_tls_flag(&self) -> Option<&'static str> {
         let flags = [
             ("-ca-file", self.ca_file.is_some()),
             ("-ca-path", self.ca_path.is_some()),
@@ -158,7 +158,7 @@ impl Connection {
     }
 }
 
-impl ServerRead {
+impl ReadFlags {
     /// Converts these flags to query parameters.
     pub(super) fn parameters(&self) -> Vec<String> {
         let mut parameters = self.datacenter();
@@ -180,9 +180,10 @@ pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
 
 /// Returns the address that this container's agent wrote to the address file, or else the default.
 fn default_address() -> Result<HttpAddress> {
-    let left = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
-    left.as_deref()
-        .unwrap_or(ADDRESS)
+    let published = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
+    published
+        .as_deref()
+        .unwrap_or(DEFAULT_ADDRESS)
         .trim()
         .parse()
         .with_context(|| format!("the file of HERALD_{ADDRESS_FILE}"))
@@ -193,7 +194,7 @@ fn rpc_address(text: &str) -> Result<HttpAddress> {
     let Ok(HttpAddress::Plain(mut target) | HttpAddress::Secure(mut target)) = text.parse() else {
         bail!("-rpc-addr {text:?} is not of the form host:port");
     };
-    target.port = PORT;
+    target.port = DEFAULT_HTTP_PORT;
     let address = HttpAddress::Plain(target);
     eprintln!(
         "-rpc-addr={text}: there is no RPC interface for commands any more; asking {address} over \

@@ -7,9 +7,9 @@ use std::os::unix::process::ExitStatusExt as _;
 
 use anyhow::Result;
 
-use herald_health::subprocess::{Foreground, Input, Outcome, SignalPolicy, Signals};
+use herald_health::subprocess::{ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome};
 
-use super::{COMMANDS, Exit, absent, block_on, environment, flags, unknown};
+use super::{COMMANDS, Exit, block_on, environment, flags, unknown_command, unsupported};
 
 /// The program decides what each signal means, and the container engine how long a stop may take.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
@@ -17,7 +17,7 @@ const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     may_suspend: true,
 };
 /// The command to run if none is given.
-const DEFAULT: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
+const DEFAULT_COMMAND: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
 /// The flags added to `agent`, each with its overriding environment variable and its default.
 const DIRECTORIES: [(&str, &str, &str); 2] = [
     ("-data-dir", "DATA_DIR", "/consul/data"),
@@ -38,7 +38,7 @@ pub(super) struct Options {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("container", arguments)?;
-    let default = DEFAULT.map(str::to_owned);
+    let default = DEFAULT_COMMAND.map(str::to_owned);
     let (name, rest) = options
         .command
         .split_first()
@@ -50,7 +50,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 /// Returns the program to run for `name`, with the arguments that precede the user's own.
 fn program(name: &str) -> Result<Vec<String>> {
     let is_command = COMMANDS.iter().any(|command| command.name == name);
-    if !is_command && !name.starts_with('-') && absent::refusal(name).is_none() {
+    if !is_command && !name.starts_with('-') && unsupported::rejection(name).is_none() {
         return Ok(vec![name.to_owned()]);
     }
     let mut args = vec![
@@ -69,17 +69,18 @@ fn program(name: &str) -> Result<Vec<String>> {
 /// Runs `args` to completion and returns the exit code as a shell would.
 async fn supervise(name: &str, args: &[String]) -> Result<u8> {
     let mut signals = Signals::listen()?;
-    let mut program = match Foreground::start(args, &[], Input::Inherited, SIGNAL_POLICY) {
+    let mut program = match ForegroundProcess::spawn(args, &[], StdinMode::Inherited, SIGNAL_POLICY)
+    {
         Ok(program) => program,
         Err(error) => {
-            eprintln!("{}", unknown("herald", &COMMANDS, name));
+            eprintln!("{}", unknown_command("herald", &COMMANDS, name));
             eprintln!("It does not run as a program either: {error}");
             return Ok(127);
         }
     };
     let status = match program.wait(&mut signals).await {
-        Outcome::Ended(status) => status,
-        Outcome::Interrupted | Outcome::NeedsTerminal => program.terminate().await.status,
+        WaitOutcome::Exited(status) => status,
+        WaitOutcome::Interrupted | WaitOutcome::NeedsTerminal => program.terminate().await.status,
     };
     let signalled = || 128 + status.signal().unwrap_or(0);
     Ok(status.code().unwrap_or_else(signalled).try_into()?)

@@ -8,18 +8,18 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use herald_client::Transport;
-use herald_client::dns::{Answer, Question, ask};
+use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::HttpClient;
 
-use super::interruption::Interruption;
+use super::interrupt::InterruptListener;
 use super::{Exit, VERSION, flags, print};
 use crate::agent::Agent;
 use crate::config::{Config, Flags, Setting, SettingValue};
 
 /// Timeout for one DNS query or HTTP request.
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The EDNS payload size that the queries advertise, as resolvers do.
-const EDNS_OCTETS: u16 = 1232;
+const EDNS_PAYLOAD_BYTES: u16 = 1232;
 /// The demo's instances: ID, address and port.
 const INSTANCES: [(&str, &str, u16); 3] = [
     ("hello-1", "10.0.0.1", 8001),
@@ -69,37 +69,39 @@ async fn demonstrate(stay: bool) -> Result<()> {
 async fn show(agent: &Agent, stay: bool) -> Result<()> {
     let dns = *agent.dns_addresses().first().context("DNS is off")?;
     let http = *agent.http_addresses().first().context("HTTP is off")?;
-    say(&format!(
+    announce(&format!(
         "An agent is running: HTTP on {http}, DNS on {dns} (UDP and TCP)."
     ));
-    let stage = Stage {
+    let demo = Demo {
         dns,
-        client: HttpClient::new(http.to_string().parse()?, None, LIMIT),
+        client: HttpClient::new(http.to_string().parse()?, None, TIMEOUT),
     };
-    stage.register().await?;
-    stage.show_all().await?;
-    stage.show_failure().await?;
+    demo.register().await?;
+    demo.show_all().await?;
+    demo.show_failure().await?;
     if stay {
-        stage.keep(http).await?;
+        demo.stay_running(http).await?;
     } else {
-        say("All answers were as expected. (herald demo -stay keeps the agent running.)");
+        announce("All answers were as expected. (herald demo -stay keeps the agent running.)");
     }
     Ok(())
 }
 
 /// Prints a heading for the next step.
-fn say(text: &str) {
+fn announce(text: &str) {
     print(&format!("\n==> {text}\n"));
 }
 
-struct Stage {
+struct Demo {
     dns: SocketAddr,
     client: HttpClient,
 }
 
-impl Stage {
+impl Demo {
     async fn register(&self) -> Result<()> {
-        say("Three instances of \"hello\" register over HTTP, each with a TTL check that passes:");
+        announce(
+            "Three instances of \"hello\" register over HTTP, each with a TTL check that passes:",
+        );
         for (id, address, port) in INSTANCES {
             let body = json!({
                 "ID": id, "Name": "hello", "Address": address, "Port": port,
@@ -111,7 +113,7 @@ impl Stage {
     }
 
     async fn show_all(&self) -> Result<()> {
-        say("DNS returns all three immediately:");
+        announce("DNS returns all three immediately:");
         let answer = self.dig("hello.service.consul SRV").await?;
         expect("ports", &answer.ports(), &INSTANCES.map(|(.., port)| port))?;
         expect_glue(&answer, INSTANCES.len())?;
@@ -125,10 +127,10 @@ impl Stage {
 
     async fn show_failure(&self) -> Result<()> {
         let [(failed, ..), rest @ ..] = INSTANCES;
-        say(&format!("The check of {failed} fails:"));
+        announce(&format!("The check of {failed} fails:"));
         let path = format!("/v1/agent/check/fail/service:{failed}?note=out%20of%20order");
         self.put(&path, &Value::Null).await?;
-        say("DNS no longer returns that instance:");
+        announce("DNS no longer returns that instance:");
         let answer = self.dig("hello.service.consul SRV").await?;
         expect("ports", &answer.ports(), &rest.map(|(.., port)| port))?;
         expect_glue(&answer, rest.len())
@@ -152,16 +154,16 @@ impl Stage {
             "\n; <<>> herald {VERSION} <<>> @{ip} -p {port} {question}\n"
         ));
         let question: Question = question.parse()?;
-        let question = question.with_edns(EDNS_OCTETS);
-        let answer = ask(self.dns, Transport::Udp, &question, LIMIT).await?;
+        let question = question.with_edns(EDNS_PAYLOAD_BYTES);
+        let answer = send_query(self.dns, Transport::Udp, &question, TIMEOUT).await?;
         print(&answer.to_string());
         Ok(answer)
     }
 
-    async fn keep(&self, http: SocketAddr) -> Result<()> {
+    async fn stay_running(&self, http: SocketAddr) -> Result<()> {
         let (ip, port) = (self.dns.ip(), self.dns.port());
-        let mut interruption = Interruption::listen()?;
-        say("The agent keeps running; try, and end it with ^C:");
+        let mut interruption = InterruptListener::listen()?;
+        announce("The agent keeps running; try, and end it with ^C:");
         print(&format!(
             "dig @{ip} -p {port} hello.service.consul SRV\n\
              dig @{ip} -p {port} hello.service.consul A +tcp\n\

@@ -26,8 +26,8 @@ pub(super) fn switch(name: &str) -> Result<Option<bool>> {
     let Some((name, value)) = variable(name) else {
         return Ok(None);
     };
-    match flags::truth(&value) {
-        Some(truth) => Ok(Some(truth)),
+    match flags::parse_bool(&value) {
+        Some(enabled) => Ok(Some(enabled)),
         None => bail!("{name}: {value:?} is neither true nor false"),
     }
 }

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use herald_client::http::{HttpClient, Method, encode};
 
-use super::connection::{Connection, with_query};
+use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
@@ -14,7 +14,7 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Name of the event.
     #[arg(long, value_name = "name", default_value = "")]
     name: String,

@@ -12,24 +12,24 @@ use serde_json::{Value, json};
 
 use herald_base::clock;
 use herald_client::http::HttpClient;
-use herald_client::kv::{Condition, KvClient, LongPoll};
+use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::{Behavior, Session, SessionClient};
-use herald_local::events::EXECUTION;
-use herald_types::duration::{self, Span};
+use herald_local::events::REMOTE_EXEC_EVENT;
+use herald_types::duration::{self, SignedDuration};
 
-use super::connection::{Connection, ServerRead, with_query};
+use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::event::Recipients;
-use super::interruption::Interruption;
-use super::text::{Stream, escape};
+use super::interrupt::InterruptListener;
+use super::text::{StreamEscaper, escape};
 use super::{Exit, block_on, flags, print};
-use crate::exec::{Address, Job, Reply};
+use crate::exec::{Job, JobLocation, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";
 const SESSION_TTL: Duration = Duration::from_secs(15);
 /// Maximum value of `-wait` and `-wait-repl`.
-const WAIT_MAX: Duration = Duration::from_secs(86_400);
+const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// Exit code if the command failed or did not finish on an agent.
-const FAILED: u8 = 2;
+const EXIT_FAILED: u8 = 2;
 
 /// Runs a command on all agents with `disable_remote_exec = false`, or on those that match the
 /// filters, and shows their output. The exit code is 2 if the command failed or did not finish on
@@ -37,9 +37,9 @@ const FAILED: u8 = 2;
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     #[command(flatten)]
     recipients: Recipients,
     /// KV prefix under which the command and its output are stored.
@@ -53,10 +53,10 @@ pub(super) struct Options {
     verbose: bool,
     /// How long to wait without a reply before finishing; doubled while an agent is still running
     /// the command.
-    #[arg(long, value_name = "duration", value_parser = wait, default_value = "2s")]
+    #[arg(long, value_name = "duration", value_parser = parse_wait, default_value = "2s")]
     wait: Duration,
     /// How long to wait for the command to replicate to all servers before notifying the agents.
-    #[arg(long, value_name = "duration", value_parser = wait, default_value = "200ms")]
+    #[arg(long, value_name = "duration", value_parser = parse_wait, default_value = "200ms")]
     wait_repl: Duration,
     /// Command with its arguments, or - to read a script from standard input.
     #[arg(trailing_var_arg = true, value_hint = clap::ValueHint::CommandWithArguments)]
@@ -71,16 +71,16 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     if block_on(options.execute(&client, &job))?? {
         Ok(())
     } else {
-        Err(Exit::Code(FAILED))
+        Err(Exit::Code(EXIT_FAILED))
     }
 }
 
-fn wait(text: &str) -> Result<Duration, String> {
+fn parse_wait(text: &str) -> Result<Duration, String> {
     match duration::parse(text) {
-        Ok(Span::Forward(time)) if time <= WAIT_MAX => Ok(time),
+        Ok(SignedDuration::NonNegative(time)) if time <= MAX_WAIT => Ok(time),
         _ => Err(format!(
             "expected a duration from 0s to {}",
-            duration::format(WAIT_MAX)
+            duration::format(MAX_WAIT)
         )),
     }
 }
@@ -115,17 +115,17 @@ impl Options {
 
     /// Runs the job in its own session. Returns whether it succeeded everywhere it started.
     async fn execute(&self, client: &HttpClient, job: &Job) -> Result<bool> {
-        let mut interruption = Interruption::listen()?;
+        let mut interruption = InterruptListener::listen()?;
         let sessions = SessionClient::new(client.clone(), self.read.datacenter());
         let session = self.create_session(client, &sessions).await;
         let session = session.context("Failed to create session")?;
-        self.tell(&format!("Created remote execution session: {}", session.id));
-        let address = Address {
+        self.print_verbose(&format!("Created remote execution session: {}", session.id));
+        let address = JobLocation {
             prefix: self.prefix.clone(),
             session: session.id.clone(),
         };
         let outcome = tokio::select! {
-            outcome = self.announce_and_follow(client, &address, job) => outcome,
+            outcome = self.submit_and_collect(client, &address, job) => outcome,
             Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
             () = interruption.wait() => Err(anyhow!("Interrupted")),
         };
@@ -161,10 +161,10 @@ impl Options {
         Ok(sessions.create_from(&body, SESSION_TTL).await?)
     }
 
-    async fn announce_and_follow(
+    async fn submit_and_collect(
         &self,
         client: &HttpClient,
-        address: &Address,
+        address: &JobLocation,
         job: &Job,
     ) -> Result<bool> {
         let keys = KvClient::new(client.clone(), self.read.parameters());
@@ -174,18 +174,18 @@ impl Options {
             .await;
         let stored = stored.context("Failed to create job file")?;
         ensure!(stored, "Failed to create job file: {key} is locked");
-        self.tell("Uploaded remote execution spec");
+        self.print_verbose("Uploaded remote execution spec");
         // Consul agents first try a stale read of the job, so let it replicate.
         tokio::time::sleep(self.wait_repl).await;
         let (payload, parameters) = (serde_json::to_string(address)?, self.read.datacenter());
         let id = self
             .recipients
-            .fire(client, EXECUTION, payload, parameters)
+            .fire(client, REMOTE_EXEC_EVENT, payload, parameters)
             .await?;
-        self.tell(&format!("Fired remote execution event: {id}"));
+        self.print_verbose(&format!("Fired remote execution event: {id}"));
 
         let start = clock::now();
-        let progress = self.follow(&keys, address).await;
+        let progress = self.collect_replies(&keys, address).await;
         let progress = progress.context("Failed to read results")?;
         let (finished, started) = (progress.codes.len(), progress.outputs.len());
         for (node, mut output) in progress.outputs {
@@ -194,7 +194,7 @@ impl Options {
         print(&format!(
             "{finished} / {started} node(s) completed / acknowledged\n"
         ));
-        self.tell(&format!(
+        self.print_verbose(&format!(
             "Completed in {:.2} seconds",
             (clock::now() - start).as_secs_f64()
         ));
@@ -202,14 +202,14 @@ impl Options {
     }
 
     /// Prints replies as they arrive, until none has arrived for the wait time.
-    async fn follow(&self, keys: &KvClient, address: &Address) -> Result<Progress> {
+    async fn collect_replies(&self, keys: &KvClient, address: &JobLocation) -> Result<Progress> {
         let (mut progress, mut seen) = (Progress::default(), BTreeSet::new());
         let (directory, mut index, mut deadline) =
-            (address.directory(), 0, clock::now() + self.wait);
+            (address.key_prefix(), 0, clock::now() + self.wait);
         loop {
             let wait = deadline.saturating_duration_since(clock::now());
             let listed = keys
-                .keys(&directory, "", Some(LongPoll { index, wait }))
+                .keys(&directory, "", Some(BlockingQuery { index, wait }))
                 .await?;
             index = listed.index;
             let new = listed
@@ -218,7 +218,7 @@ impl Options {
                 .filter(|key| seen.insert((*key).clone()));
             // Sort by reply kind: in key order, an exit code would precede the output.
             let replies = new
-                .filter_map(|key| address.reply_of(key))
+                .filter_map(|key| address.parse_reply_key(key))
                 .sorted()
                 .collect_vec();
             if replies.is_empty() && clock::now() >= deadline {
@@ -234,7 +234,7 @@ impl Options {
                     }
                 };
                 if reply == Reply::Ack {
-                    self.tell(&format!("==> {node}: acknowledged"));
+                    self.print_verbose(&format!("==> {node}: acknowledged"));
                 }
                 progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
                 // Heartbeats are sent every `wait`, so allow a running agent twice as long.
@@ -245,7 +245,7 @@ impl Options {
     }
 
     /// Prints a line if `-verbose` is set.
-    fn tell(&self, line: &str) {
+    fn print_verbose(&self, line: &str) {
         if self.verbose {
             print(&format!("{}\n", escape(line)));
         }
@@ -264,7 +264,7 @@ struct Progress {
 /// The output of one node, whose chunks may end in the middle of a line.
 #[derive(Default)]
 struct Output {
-    stream: Stream,
+    stream: StreamEscaper,
     line: String,
 }
 
@@ -287,8 +287,8 @@ impl Progress {
 
 impl Output {
     /// Prints the lines that `bytes` complete, each prefixed with the node name.
-    fn push(&mut self, node: &str, octets: &[u8]) {
-        for piece in self.stream.escape_lines(octets).split_inclusive('\n') {
+    fn push(&mut self, node: &str, bytes: &[u8]) {
+        for piece in self.stream.escape_lines(bytes).split_inclusive('\n') {
             self.line += piece;
             if piece.ends_with('\n') {
                 print(&format!("    {}: {}", escape(node), self.line));

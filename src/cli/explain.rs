@@ -7,9 +7,9 @@ use serde_json::Value;
 use herald_client::explanation::{ClientAnswer, Explanation, Instances, Records};
 use herald_client::http::encode;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::table::{row, table};
-use super::text::{escape, escape_but_tabs, since};
+use super::text::{escape, escape_except_tabs, format_since};
 use super::{Exit, block_on, flags, print, suggestion};
 
 /// Explains how a DNS question is answered: which rule matches the name, why each instance is
@@ -17,7 +17,7 @@ use super::{Exit, block_on, flags, print, suggestion};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Output format: `text` or `json`.
     #[arg(long, value_name = "format", default_value = "text")]
     format: String,
@@ -34,7 +34,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     match options.format.as_str() {
         "text" => {
             let mut explanation = block_on(client.get(&path))?.context(error)?;
-            block_on(suggestion::add(&mut explanation, &client))?;
+            block_on(suggestion::add_suggestion(&mut explanation, &client))?;
             show(&explanation);
         }
         "json" => {
@@ -105,7 +105,7 @@ fn show_instances(instances: &Instances) {
             it.node,
             it.id,
             check.id,
-            since(check.since.as_deref()),
+            format_since(check.since.as_deref()),
             output
         ])
     }));
@@ -136,7 +136,7 @@ fn show_records(records: &Records) {
         ("Additional", &records.additional),
     ];
     for (name, records) in sections.iter().filter(|(_, records)| !records.is_empty()) {
-        let records = records.iter().map(|it| escape_but_tabs(it)).join("\n");
+        let records = records.iter().map(|it| escape_except_tabs(it)).join("\n");
         print(&format!("\n{name} (UDP with EDNS 1232):\n{records}\n"));
     }
 }

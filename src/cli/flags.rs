@@ -10,12 +10,12 @@ use clap::{Arg, ArgMatches, Command, CommandFactory};
 use itertools::Itertools;
 
 use super::Exit;
-use crate::config::nearest;
+use crate::config::closest_match;
 
 /// Maximum line length of help text.
-const COLUMNS: usize = 80;
+const HELP_WIDTH: usize = 80;
 /// Consul flags for features that herald does not support yet. No command defines them.
-const LATER: [&str; 2] = ["namespace", "partition"];
+const UNSUPPORTED_FLAGS: [&str; 2] = ["namespace", "partition"];
 
 /// Parses `arguments` into `T`. `name` is the command as typed, such as `catalog nodes`.
 ///
@@ -35,16 +35,16 @@ pub(super) fn matches<T: CommandFactory>(
     arguments: &[String],
 ) -> Result<ArgMatches, Exit> {
     let command = T::command();
-    let refuse = |message: String| Exit::Error(anyhow::Error::msg(message));
-    let Some(normal) = normalise(name, &command, arguments).map_err(refuse)? else {
+    let reject = |message: String| Exit::Error(anyhow::Error::msg(message));
+    let Some(normalised) = normalise(name, &command, arguments).map_err(reject)? else {
         return Err(Exit::Help(usage(name, &command)));
     };
     // As in Go, the last occurrence of a flag wins; list flags collect all occurrences.
     let parsed = command
         .clone()
         .args_override_self(true)
-        .try_get_matches_from(normal);
-    parsed.map_err(|error| refuse(complaint(&error)))
+        .try_get_matches_from(normalised);
+    parsed.map_err(|error| reject(go_style_error(&error)))
 }
 
 /// Rewrites arguments into the form passed to clap: flags as `--flag=value`, then `--` and the
@@ -54,7 +54,7 @@ fn normalise(
     command: &Command,
     arguments: &[String],
 ) -> Result<Option<Vec<String>>, String> {
-    let (mut normal, mut others) = (vec![command.get_name().to_owned()], Vec::new());
+    let (mut normalised, mut others) = (vec![command.get_name().to_owned()], Vec::new());
     let mut positionals = command.get_positionals();
     let runs_program = positionals.any(Arg::is_trailing_var_arg_set);
     let takes_value = command
@@ -82,7 +82,7 @@ fn normalise(
                 "h" | "help" => return Ok(None),
                 // The value after a key is data, such as -5 or a PEM block.
                 _ if takes_value && others.len() == 1 => others.push(argument.clone()),
-                _ => return Err(unknown(name, command, flag)),
+                _ => return Err(unknown_flag(name, command, flag)),
             }
             continue;
         };
@@ -94,28 +94,28 @@ fn normalise(
                 .cloned()
                 .ok_or_else(|| format!("flag needs an argument: -{flag}"))?,
         };
-        normal.push(format!("--{flag}={value}"));
+        normalised.push(format!("--{flag}={value}"));
     }
     others.extend(rest.cloned());
     if !others.is_empty() {
-        normal.push("--".to_owned());
-        normal.append(&mut others);
+        normalised.push("--".to_owned());
+        normalised.append(&mut others);
     }
-    Ok(Some(normal))
+    Ok(Some(normalised))
 }
 
 /// Builds the error for an unknown flag. It is one line, because a page of help would bury it.
-fn unknown(name: &str, command: &Command, flag: &str) -> String {
-    if LATER.contains(&flag) {
+fn unknown_flag(name: &str, command: &Command, flag: &str) -> String {
+    if UNSUPPORTED_FLAGS.contains(&flag) {
         return format!("flag not supported yet: -{flag}");
     }
     let shown = command.get_arguments().filter(|known| !known.is_hide_set());
     let names: Vec<&str> = shown.filter_map(Arg::get_long).collect();
-    let advice = match nearest(flag, &names) {
-        Some(meant) => format!(", did you mean -{meant}?"),
+    let hint = match closest_match(flag, &names) {
+        Some(suggestion) => format!(", did you mean -{suggestion}?"),
         None => format!(" (herald {name} -h lists the flags)"),
     };
-    format!("flag provided but not defined: -{flag}{advice}")
+    format!("flag provided but not defined: -{flag}{hint}")
 }
 
 /// Strips the leading dashes from a flag. Returns `None` for a non-flag, including a lone `-`.
@@ -142,13 +142,13 @@ fn boolean(flag: &str, value: Option<&str>) -> Result<bool, String> {
     let Some(value) = value else {
         return Ok(true);
     };
-    truth(value).ok_or_else(|| {
+    parse_bool(value).ok_or_else(|| {
         format!("invalid boolean value {value:?} for -{flag}: it is neither true nor false")
     })
 }
 
 /// Parses a boolean in any spelling that Go accepts.
-pub(super) fn truth(text: &str) -> Option<bool> {
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -157,7 +157,7 @@ pub(super) fn truth(text: &str) -> Option<bool> {
 }
 
 /// Formats a clap error in the wording of Go's flag package.
-fn complaint(error: &clap::Error) -> String {
+fn go_style_error(error: &clap::Error) -> String {
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         _ => String::new(),
@@ -165,7 +165,7 @@ fn complaint(error: &clap::Error) -> String {
     match error.kind() {
         ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
             let value = text(ContextKind::InvalidValue);
-            let what = shown(&text(ContextKind::InvalidArg));
+            let what = display_name(&text(ContextKind::InvalidArg));
             let reason = std::error::Error::source(error)
                 .map(|source| format!(": {source}"))
                 .or_else(|| expected(error))
@@ -179,13 +179,13 @@ fn complaint(error: &clap::Error) -> String {
         ErrorKind::ArgumentConflict => {
             let given = text(ContextKind::InvalidArg);
             let others = match error.get(ContextKind::PriorArg) {
-                Some(ContextValue::String(other)) => shown(other),
+                Some(ContextValue::String(other)) => display_name(other),
                 Some(ContextValue::Strings(others)) if !others.is_empty() => {
-                    others.iter().map(|it| shown(it)).join(", ")
+                    others.iter().map(|it| display_name(it)).join(", ")
                 }
                 _ => "other flags".to_owned(),
             };
-            format!("{} cannot be used with {others}", shown(&given))
+            format!("{} cannot be used with {others}", display_name(&given))
         }
         _ => error.kind().to_string(),
     }
@@ -193,7 +193,7 @@ fn complaint(error: &clap::Error) -> String {
 
 /// Converts clap's rendering of an argument (`--flag <value>` or `[FILES]...`) to its name in error
 /// messages.
-fn shown(argument: &str) -> String {
+fn display_name(argument: &str) -> String {
     let name = argument.split(['=', ' ']).next().unwrap_or_default();
     match strip_dashes(name) {
         Some(name) => format!("flag -{name}"),
@@ -219,7 +219,7 @@ fn usage(name: &str, command: &Command) -> String {
             .expect("writing to a string does not fail");
     }
     let about = command.get_long_about().or(command.get_about());
-    write!(text, "\n\n{}\n", indent(about, "  ")).expect("writing to a string does not fail");
+    write!(text, "\n\n{}\n", wrap(about, "  ")).expect("writing to a string does not fail");
     let mut flags: Vec<&Arg> = command
         .get_arguments()
         .filter(|argument| argument.get_long().is_some() && !argument.is_hide_set())
@@ -232,26 +232,26 @@ fn usage(name: &str, command: &Command) -> String {
             (false, Some([value, ..])) => format!("=<{}>", value.to_lowercase()),
             (false, _) => "=<value>".to_owned(),
         };
-        let help = indent(flag.get_help(), "     ");
+        let help = wrap(flag.get_help(), "     ");
         write!(text, "\n  -{name}{value}\n{help}\n").expect("writing to a string does not fail");
     }
     text
 }
 
 /// Returns help text without the backticks of doc comments.
-pub(super) fn plain(text: Option<&StyledStr>) -> String {
+pub(super) fn strip_backticks(text: Option<&StyledStr>) -> String {
     text.map(ToString::to_string)
         .unwrap_or_default()
         .replace('`', "")
 }
 
 /// Wraps text to the help width and prefixes each line with `margin`.
-fn indent(text: Option<&StyledStr>, margin: &str) -> String {
+fn wrap(text: Option<&StyledStr>, margin: &str) -> String {
     let mut lines = Vec::new();
-    for paragraph in plain(text).lines() {
+    for paragraph in strip_backticks(text).lines() {
         let mut line = String::new();
         for word in paragraph.split_whitespace() {
-            if !line.is_empty() && margin.len() + line.len() + 1 + word.len() > COLUMNS {
+            if !line.is_empty() && margin.len() + line.len() + 1 + word.len() > HELP_WIDTH {
                 lines.push(format!("{margin}{line}"));
                 line.clear();
             }
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn one_and_two_dashes_with_and_without_equals_sign_are_the_same() {
+    fn dash_count_and_equals_sign_do_not_matter() {
         for line in ["-bind 1", "--bind 1", "-bind=1", "--bind=1"] {
             assert_eq!(read(line).unwrap().bind.as_deref(), Some("1"), "{line}");
         }
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_stand_behind_other_arguments_up_to_two_dashes() {
+    fn flags_may_follow_positionals_until_double_dash() {
         for line in [
             "-bind 1 one two -dev",
             "one -bind=1 two --dev",
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_name_of_a_program_is_the_programs() {
+    fn arguments_after_program_name_belong_to_program() {
         /// Runs something.
         #[derive(Debug, Parser)]
         struct Runner {
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_flag_given_twice_the_last_counts_and_lists_gather_all() {
+    fn repeated_flag_uses_last_value_and_lists_collect_all() {
         let sample = read("-dev -bind a -dns-port=1 -tag x -dev=false --bind=b -dns-port 2 -tag y");
         let sample = sample.unwrap();
         assert_eq!(sample.dev, Some(false));
@@ -374,20 +374,20 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_exclude_each_other_are_named() {
+    fn conflicting_flags_are_named_in_error() {
         let command = Command::new("sample").args([
             Arg::new("bind").long("bind").conflicts_with("client"),
             Arg::new("client").long("client"),
         ]);
         let parsed = command.try_get_matches_from(["sample", "--bind=a", "--client=b"]);
         assert_eq!(
-            complaint(&parsed.unwrap_err()),
+            go_style_error(&parsed.unwrap_err()),
             "flag -bind cannot be used with flag -client"
         );
     }
 
     #[test]
-    fn complaints_are_those_of_go() {
+    fn error_messages_match_go() {
         for (line, message) in [
             (
                 "-nope",

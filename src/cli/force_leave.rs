@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use herald_client::http::encode;
 
-use super::connection::{Connection, with_query};
+use super::connection::{ConnectionFlags, with_query};
 use super::{Exit, block_on, flags};
 
 /// Marks a failed cluster member as left, so that the others stop waiting for it. A member that is
@@ -13,7 +13,7 @@ use super::{Exit, block_on, flags};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Also remove the member from the member list.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     prune: bool,

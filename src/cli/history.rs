@@ -9,11 +9,11 @@ use serde_json::Value;
 
 use herald_base::clock;
 use herald_client::http::Method;
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 
-use super::connection::{Connection, ServerRead, parameter, with_query};
+use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::table::{row, table};
-use super::text::{Format, to_the_second};
+use super::text::{Format, truncate_to_seconds};
 use super::{Exit, block_on, flags, print};
 
 /// Lists recent status, registration, membership and leadership changes, oldest first. The servers
@@ -21,9 +21,9 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// Only changes of this service, and health changes of the nodes that currently run it.
     #[arg(long, value_name = "name")]
     service: Option<String>,
@@ -35,10 +35,10 @@ pub(super) struct Options {
     #[arg(long, value_name = "kind")]
     kind: Option<String>,
     /// Only changes that are at most this old, such as `1h`.
-    #[arg(long, value_name = "duration", value_parser = age)]
+    #[arg(long, value_name = "duration", value_parser = parse_age)]
     since: Option<Duration>,
     /// Only changes that are at least this old.
-    #[arg(long, value_name = "duration", value_parser = age)]
+    #[arg(long, value_name = "duration", value_parser = parse_age)]
     until: Option<Duration>,
     /// Maximum number of changes, from 1 to 10000.
     #[arg(long, value_name = "count", default_value = "100")]
@@ -63,7 +63,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("history", arguments)?;
     let (client, error) = (options.connection.client()?, "Error reading the history");
     let path = options.path();
-    let (headers, answer) =
+    let (headers, response) =
         block_on(client.read::<Value>(Method::GET, &path, ""))?.context(error)?;
     if headers
         .get("x-consul-knownleader")
@@ -72,15 +72,15 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         eprintln!("The server has no leader: changes since it lost it are missing.");
     }
     if let Format::Json = options.format {
-        print(&format!("{answer:#}\n"));
+        print(&format!("{response:#}\n"));
         return Ok(());
     }
-    let changes = Vec::<Change>::deserialize(answer).context(error)?;
+    let changes = Vec::<Change>::deserialize(response).context(error)?;
     let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Output"]];
     rows.extend(changes.iter().rev().map(|it| {
         let output = it.output.lines().next().unwrap_or_default();
         row![
-            to_the_second(&it.time),
+            truncate_to_seconds(&it.time),
             it.service,
             it.text,
             it.from,
@@ -122,9 +122,9 @@ impl Options {
     }
 }
 
-fn age(text: &str) -> Result<Duration, &'static str> {
+fn parse_age(text: &str) -> Result<Duration, &'static str> {
     match duration::parse(text) {
-        Ok(Span::Forward(age)) => Ok(age),
+        Ok(SignedDuration::NonNegative(age)) => Ok(age),
         _ => Err("expected a duration such as 90s, 15m or 2h"),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, anyhow};
 use serde::Deserialize;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
@@ -14,11 +14,11 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 #[derive(Deserialize)]
-struct Own {
+struct AgentSelf {
     #[serde(rename = "Stats")]
     stats: BTreeMap<String, BTreeMap<String, String>>,
 }
@@ -26,12 +26,13 @@ struct Own {
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("info", arguments)?;
     let client = options.connection.client()?;
-    let own: Own = block_on(client.get("/v1/agent/self"))?.context("Error querying agent")?;
-    let state = own.stats.get("raft").and_then(|raft| raft.get("state"));
+    let agent: AgentSelf =
+        block_on(client.get("/v1/agent/self"))?.context("Error querying agent")?;
+    let state = agent.stats.get("raft").and_then(|raft| raft.get("state"));
     let has_stopped = state.is_some_and(|state| state == "Shutdown");
-    for (group, figures) in own.stats {
+    for (group, stats) in agent.stats {
         print(&format!("{}:\n", escape(&group)));
-        for (key, value) in figures {
+        for (key, value) in stats {
             print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
         }
     }

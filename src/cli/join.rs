@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use herald_client::http::encode;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::text::escape_lines;
 use super::{Exit, block_on, flags, print};
 
@@ -13,7 +13,7 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Join servers of other datacenters in the WAN pool. Works only against a server.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,

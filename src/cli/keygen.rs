@@ -8,7 +8,7 @@ use rand::rngs::SysRng;
 use super::{Exit, flags, print};
 
 /// Key length: the longest that the gossip protocol accepts (AES-256).
-const KEY_OCTETS: usize = 32;
+const KEY_BYTES: usize = 32;
 
 /// Generates a gossip encryption key: 32 random bytes in base64.
 #[derive(Debug, clap::Parser)]
@@ -16,7 +16,7 @@ pub(super) struct Options {}
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let Options {} = flags::parse("keygen", arguments)?;
-    let mut key = [0; KEY_OCTETS];
+    let mut key = [0; KEY_BYTES];
     SysRng
         .try_fill_bytes(&mut key)
         .context("Error reading random data")?;

@@ -8,14 +8,14 @@ use serde_json::json;
 
 use herald_client::http::Method;
 
-use super::connection::{Connection, with_query};
+use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::config::key_text;
+use crate::config::resolve_key_argument;
 
 const PATH: &str = "/v1/operator/keyring";
 /// Maximum number of members that relay each response.
-const RELAY_FACTOR_MAX: i64 = 5;
+const MAX_RELAY_FACTOR: i64 = 5;
 
 /// Lists and changes the gossip encryption keys on all cluster members. To rotate, install a new
 /// key, make it the primary key with -use, then remove the old one. Run this against a server. Pass
@@ -23,7 +23,7 @@ const RELAY_FACTOR_MAX: i64 = 5;
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Install this key, so that members can decrypt with it.
     #[arg(long, value_name = "key", default_value = "")]
     install: String,
@@ -95,7 +95,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         Action::Use(key) => ("Changing primary", Method::PUT, key),
         Action::Remove(key) => ("Removing", Method::DELETE, key),
     };
-    let key = key_text(key).map_err(anyhow::Error::msg)?;
+    let key = resolve_key_argument(key).map_err(anyhow::Error::msg)?;
     print(&format!("==> {doing} gossip encryption key...\n"));
     block_on(client.write(method, &path, &json!({"Key": key})))?.context("error")?;
     Ok(())
@@ -126,9 +126,9 @@ impl Options {
         let mut parameters = Vec::new();
         match self.relay_factor {
             0 => {}
-            factor @ 1..=RELAY_FACTOR_MAX => parameters.push(format!("relay-factor={factor}")),
+            factor @ 1..=MAX_RELAY_FACTOR => parameters.push(format!("relay-factor={factor}")),
             _ => bail!(
-                "Error parsing relay factor: Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]"
+                "Error parsing relay factor: Relay factor must be in range: [0, {MAX_RELAY_FACTOR}]"
             ),
         }
         match (self.local_only, action) {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn one_action_is_chosen() {
+    fn exactly_one_action_is_required() {
         for (line, action) in [
             ("-list", Action::List),
             ("-list-primary", Action::ListPrimary),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_relay_factor_travels_along_within_its_range() {
+    fn relay_factor_is_validated_and_sent() {
         let path = |line: &str| options(line).path(Action::List).map_err(|e| e.to_string());
         assert_eq!(path("-list"), Ok(PATH.to_owned()));
         assert_eq!(

@@ -3,14 +3,14 @@
 use anyhow::Context;
 use serde_json::Value;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::{Exit, block_on, flags, print};
 
 /// Makes an agent leave its cluster gracefully and stop, so that it is not marked as failed.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {

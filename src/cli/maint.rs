@@ -9,7 +9,7 @@ use serde_json::Value;
 use herald_client::http::{HttpClient, encode};
 use herald_types::{NODE_MAINTENANCE, maintained_service};
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
@@ -19,7 +19,7 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Disable maintenance mode.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     disable: bool,
@@ -50,7 +50,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     options.validate()?;
     let client = options.connection.client()?;
     if options.enable || options.disable {
-        options.switch(&client)?;
+        options.set_maintenance(&client)?;
     } else {
         show(&client)?;
     }
@@ -71,7 +71,7 @@ impl Options {
         Ok(())
     }
 
-    fn switch(&self, client: &HttpClient) -> Result<()> {
+    fn set_maintenance(&self, client: &HttpClient) -> Result<()> {
         let path = match &self.service {
             Some(id) => format!("/v1/agent/service/maintenance/{}", encode(id)),
             None => "/v1/agent/maintenance".to_owned(),
@@ -84,9 +84,9 @@ impl Options {
         } else {
             ("disabling", "disabled")
         };
-        let whose = self.service.as_ref().map_or("node", |_| "service");
+        let target = self.service.as_ref().map_or("node", |_| "service");
         block_on(client.put(&path, &Value::Null))?
-            .with_context(|| format!("Error {verb} {whose} maintenance"))?;
+            .with_context(|| format!("Error {verb} {target} maintenance"))?;
         print(&match &self.service {
             Some(id) => format!("Service maintenance is now {state} for {id:?}\n"),
             None => format!("Node maintenance is now {state}\n"),

@@ -42,15 +42,17 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 fn write(command: &clap::Command, directory: &Path) -> anyhow::Result<usize> {
     let page = Man::new(command.clone()).source(format!("herald {VERSION}"));
     let path = directory.join(page.get_filename());
-    std::fs::write(&path, text(command, &page)?)
+    std::fs::write(&path, render(command, &page)?)
         .with_context(|| format!("cannot write {}", path.display()))?;
     command
         .get_subcommands()
-        .try_fold(1, |written, below| Ok(written + write(below, directory)?))
+        .try_fold(1, |written, subcommand| {
+            Ok(written + write(subcommand, directory)?)
+        })
 }
 
 /// Renders one page, rewriting the library's two-dash flags to one dash.
-fn text(command: &clap::Command, page: &Man) -> anyhow::Result<String> {
+fn render(command: &clap::Command, page: &Man) -> anyhow::Result<String> {
     let mut text = Vec::new();
     page.render_title(&mut text)?;
     page.render_name_section(&mut text)?;

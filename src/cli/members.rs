@@ -8,16 +8,16 @@ use serde::Deserialize;
 use herald_client::address::Target;
 use herald_client::http::encode;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::table::{row, table};
-use super::text::pairs;
+use super::text::format_pairs;
 use super::{Exit, block_on, flags, print};
 
 /// Lists the members of the cluster, as seen by an agent.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// List the servers of all datacenters.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
@@ -48,7 +48,7 @@ pub(super) struct Member {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("members", arguments)?;
-    let wanted =
+    let status_pattern =
         herald_types::Pattern::new(&options.status).context("Failed to compile status regexp")?;
     let client = options.connection.client()?;
     let mut path = format!("/v1/agent/members?segment={}", encode(&options.segment));
@@ -62,21 +62,21 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let members: Option<Vec<Member>> =
         block_on(client.get(&path))?.context("Error retrieving members")?;
     let mut members = members.unwrap_or_default();
-    members.retain(|member| wanted.is_match(member.status()));
+    members.retain(|member| status_pattern.is_match(member.status()));
     for member in &mut members {
-        member.name_segment();
+        member.label_segment();
     }
-    members.sort_by(|left, right| left.order().cmp(&right.order()));
+    members.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     if members.is_empty() {
         return Err(Exit::Code(2));
     }
     let mut rows = vec![row!["Node", "Address", "Status"]];
     if options.detailed {
         rows[0].push("Tags".to_owned());
-        rows.extend(members.iter().map(Member::detailed));
+        rows.extend(members.iter().map(Member::detailed_row));
     } else {
         rows[0].extend(row!["Type", "Build", "Protocol", "DC", "Segment"]);
-        rows.extend(members.iter().map(Member::plain));
+        rows.extend(members.iter().map(Member::summary_row));
     }
     print(&table(&rows));
     Ok(())
@@ -111,7 +111,7 @@ impl Member {
 
     /// Replaces the segment tag with its display name: `<all>` for servers, and `<default>` for the
     /// unnamed segment.
-    fn name_segment(&mut self) {
+    fn label_segment(&mut self) {
         let is_server = self.tag("role") == "consul";
         let name = match (is_server, self.tag("segment")) {
             (true, _) => "<all>",
@@ -122,11 +122,11 @@ impl Member {
     }
 
     /// Returns the sort key: servers first, then by segment, then by name.
-    fn order(&self) -> (&str, &str) {
+    fn sort_key(&self) -> (&str, &str) {
         (self.tag("segment"), &self.name)
     }
 
-    fn plain(&self) -> Vec<String> {
+    fn summary_row(&self) -> Vec<String> {
         let kind = match self.tag("role") {
             "consul" => "server",
             "node" => "client",
@@ -141,8 +141,8 @@ impl Member {
         cells
     }
 
-    fn detailed(&self) -> Vec<String> {
-        let tags = pairs(&self.tags, ",");
+    fn detailed_row(&self) -> Vec<String> {
+        let tags = format_pairs(&self.tags, ",");
         row![self.name, self.address(), self.status(), tags]
     }
 }

@@ -7,7 +7,6 @@
 //! The program behaves the same under any name (such as `consul`, through a link) and always calls
 //! itself herald.
 
-mod absent;
 mod agent;
 mod catalog;
 mod completion;
@@ -23,7 +22,7 @@ mod force_leave;
 mod forward_config;
 mod history;
 mod info;
-mod interruption;
+mod interrupt;
 mod join;
 mod keygen;
 mod keyring;
@@ -43,6 +42,7 @@ mod suggestion;
 mod table;
 mod text;
 mod tree;
+mod unsupported;
 mod validate;
 mod version;
 mod watch;
@@ -52,7 +52,7 @@ use std::io::Write as _;
 use anyhow::anyhow;
 use clap::CommandFactory as _;
 
-use crate::config::nearest;
+use crate::config::closest_match;
 
 /// Version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -151,14 +151,14 @@ pub fn run(arguments: &[String]) -> u8 {
         Err(Exit::Code(code)) => code,
         Err(Exit::Error(error)) => {
             // The message may quote untrusted text from an agent.
-            eprintln!("{}", text::escape_lines(&explain(&error)));
+            eprintln!("{}", text::escape_lines(&format_error(&error)));
             1
         }
     }
 }
 
 /// Formats an error with its causes, skipping those that the message already contains.
-fn explain(error: &anyhow::Error) -> String {
+fn format_error(error: &anyhow::Error) -> String {
     let plain = |text: &str| {
         let end = text.find(" (os error").unwrap_or(text.len());
         text.get(..end).unwrap_or(text).to_lowercase()
@@ -167,8 +167,8 @@ fn explain(error: &anyhow::Error) -> String {
         let cause = cause.to_string();
         match text.as_str() {
             "" => cause,
-            said if plain(said).contains(&plain(&cause)) => text,
-            said => format!("{said}: {cause}"),
+            message if plain(message).contains(&plain(&cause)) => text,
+            message => format!("{message}: {cause}"),
         }
     })
 }
@@ -190,28 +190,28 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
             }
         };
     }
-    if let Some(refusal) = absent::refusal(first) {
-        return Err(refusal);
+    if let Some(error) = unsupported::rejection(first) {
+        return Err(error);
     }
     let Some(command) = COMMANDS.iter().find(|command| command.name == first) else {
-        eprintln!("{}", unknown("herald", &COMMANDS, first));
+        eprintln!("{}", unknown_command("herald", &COMMANDS, first));
         return Err(Exit::Code(127));
     };
     (command.run)(rest)
 }
 
 /// Builds the one-line error for an unknown subcommand of `program`.
-fn unknown(program: &str, commands: &[Command], word: &str) -> String {
+fn unknown_command(program: &str, commands: &[Command], word: &str) -> String {
     let names: Vec<&str> = commands.iter().map(|command| command.name).collect();
-    let advice = match nearest(word, &names) {
-        Some(meant) => format!(", did you mean {program} {meant}?"),
+    let hint = match closest_match(word, &names) {
+        Some(suggestion) => format!(", did you mean {program} {suggestion}?"),
         None => format!(" ({program} -h lists the commands)"),
     };
-    format!("There is no command {word:?}{advice}")
+    format!("There is no command {word:?}{hint}")
 }
 
 /// Runs the subcommand of `name` given by the first argument.
-fn dispatch_below(
+fn dispatch_subcommand(
     name: &str,
     about: &str,
     commands: &[Command],
@@ -228,7 +228,9 @@ fn dispatch_below(
     let known = commands.iter().find(|command| command.name == first);
     match (known, arguments.split_first()) {
         (Some(command), Some((_, rest))) => (command.run)(rest),
-        (None, Some(_)) => Err(anyhow!(unknown(&format!("herald {name}"), commands, first)).into()),
+        (None, Some(_)) => {
+            Err(anyhow!(unknown_command(&format!("herald {name}"), commands, first)).into())
+        }
         (_, None) => {
             eprint!("{}", help());
             Err(Exit::Code(1))

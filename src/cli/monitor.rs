@@ -7,16 +7,16 @@ use anyhow::{Context, Result, bail};
 
 use herald_client::http::{HttpClient, encode};
 
-use super::connection::Connection;
-use super::interruption::Interruption;
-use super::text::Stream;
+use super::connection::ConnectionFlags;
+use super::interrupt::InterruptListener;
+use super::text::StreamEscaper;
 use super::{Exit, block_on, flags};
 
 /// Streams an agent's log until interrupted.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Show the log as JSON.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     log_json: bool,
@@ -32,22 +32,22 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let json = if options.log_json { "&logjson" } else { "" };
     let level = encode(&options.log_level.to_lowercase());
     let path = format!("/v1/agent/monitor?loglevel={level}{json}");
-    block_on(follow(&client, &path, options.log_json))??;
+    block_on(stream_log(&client, &path, options.log_json))??;
     Ok(())
 }
 
 /// Prints the log until interrupted or until standard output is closed.
-async fn follow(client: &HttpClient, path: &str, json: bool) -> Result<()> {
-    let mut interruption = Interruption::listen()?;
+async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
+    let mut interruption = InterruptListener::listen()?;
     let mut reader_gone = false;
-    let mut log = Stream::default();
-    let ended = client.follow(path, |octets| {
+    let mut log = StreamEscaper::default();
+    let ended = client.stream(path, |bytes| {
         let mut out = std::io::stdout().lock();
         let written = if json {
             // JSON output is already escaped.
-            out.write_all(octets)
+            out.write_all(bytes)
         } else {
-            out.write_all(log.escape_lines(octets).as_bytes())
+            out.write_all(log.escape_lines(bytes).as_bytes())
         };
         if written.and_then(|()| out.flush()).is_err() {
             reader_gone = true;

@@ -4,9 +4,9 @@ use clap::{Arg, Args};
 use itertools::Itertools as _;
 use regex::Regex;
 
-use herald_base::document::page::{assert_parts, sources, table};
+use herald_base::document::page::{assert_sections, sources, table};
 
-use super::connection::{Connection, ServerRead};
+use super::connection::{ConnectionFlags, ReadFlags};
 use super::environment::ADDRESS_FILE;
 use super::flags::is_boolean;
 use super::{COMMANDS, Command, Definition};
@@ -25,8 +25,8 @@ struct Leaf {
 fn the_command_line_reference_is_current() {
     let leaves = leaves("herald", &COMMANDS);
     let common = [
-        common::<Connection>("connection"),
-        common::<ServerRead>("read"),
+        common::<ConnectionFlags>("connection"),
+        common::<ReadFlags>("read"),
     ];
     let overview = leaves.iter().map(|Leaf { name, about, .. }| {
         let link = format!("[`{name}`](#{})", name.replace(' ', "-"));
@@ -39,7 +39,7 @@ fn the_command_line_reference_is_current() {
         ("variables", variables(&leaves)),
     ];
     parts.extend(common.map(|(name, rows)| (name, table(["flag", "meaning"], rows))));
-    let page = assert_parts("cli.md", &parts);
+    let page = assert_sections("cli.md", &parts);
 
     // Variables without a flag are described by hand, so the page could miss one.
     let reads = Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
@@ -55,9 +55,9 @@ fn the_command_line_reference_is_current() {
     }
 }
 
-fn leaves(above: &str, commands: &[Command]) -> Vec<Leaf> {
+fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
     let below = commands.iter().flat_map(|command| {
-        let name = format!("{above} {}", command.name);
+        let name = format!("{parent} {}", command.name);
         match command.definition {
             Definition::Below(commands) => leaves(&name, commands),
             Definition::Flags(definition) => vec![Leaf {

@@ -3,7 +3,7 @@
 use anyhow::Context;
 use serde_json::Value;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::{Exit, block_on, flags, print};
 
 /// Reloads an agent's configuration: services, checks, metadata, DNS settings, limits and log
@@ -11,7 +11,7 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use herald_client::http::HttpClient;
 use herald_types::Coordinate;
 
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
@@ -15,7 +15,7 @@ use super::{Exit, block_on, flags, print};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Use the WAN coordinates of servers, which are named like n1.dc1.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
@@ -27,12 +27,12 @@ pub(super) struct Options {
 #[serde(rename_all = "PascalCase")]
 struct Entry {
     node: String,
-    coord: Numbers,
+    coord: RawCoordinate,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Numbers {
+struct RawCoordinate {
     vec: Vec<f64>,
     error: f64,
     adjustment: f64,
@@ -50,7 +50,7 @@ struct Area {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Itself {
+struct AgentSelf {
     config: Config,
 }
 
@@ -75,15 +75,15 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let client = options.connection.client()?;
     let second = match second {
         Some(second) => second.clone(),
-        None => own_name(&client, options.wan)?,
+        None => local_node_name(&client, options.wan)?,
     };
-    let known = if options.wan {
-        between_datacenters(&client)
+    let coordinates = if options.wan {
+        wan_coordinates(&client)
     } else {
         block_on(client.get::<Vec<Entry>>("/v1/coordinate/nodes"))?.map_err(Into::into)
     };
-    let known = known.context("Error getting coordinates")?;
-    let time = find(&known, first)?.distance(&find(&known, &second)?);
+    let coordinates = coordinates.context("Error getting coordinates")?;
+    let time = find(&coordinates, first)?.distance(&find(&coordinates, &second)?);
     print(&format!(
         "Estimated {} <-> {} rtt: {:.3} ms (using {} coordinates)\n",
         escape(first),
@@ -94,15 +94,15 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-fn own_name(client: &HttpClient, wan: bool) -> Result<String> {
-    let itself: Itself =
+fn local_node_name(client: &HttpClient, wan: bool) -> Result<String> {
+    let agent: AgentSelf =
         block_on(client.get("/v1/agent/self"))?.context("Unable to look up agent info")?;
-    let (node, dc) = (itself.config.node_name, itself.config.datacenter);
+    let (node, dc) = (agent.config.node_name, agent.config.datacenter);
     Ok(if wan { format!("{node}.{dc}") } else { node })
 }
 
 /// Returns the servers' coordinates under their WAN pool names.
-fn between_datacenters(client: &HttpClient) -> Result<Vec<Entry>> {
+fn wan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
     let areas: Vec<Area> = block_on(client.get("/v1/coordinate/datacenters"))??;
     let areas = areas.into_iter().filter(|area| area.scope == "wan");
     let entries = areas.flat_map(|area| {
@@ -115,8 +115,8 @@ fn between_datacenters(client: &HttpClient) -> Result<Vec<Entry>> {
     Ok(entries.collect())
 }
 
-fn find(known: &[Entry], node: &str) -> Result<Coordinate> {
-    let entry = known
+fn find(coordinates: &[Entry], node: &str) -> Result<Coordinate> {
+    let entry = coordinates
         .iter()
         .find(|entry| entry.node.eq_ignore_ascii_case(node));
     let Some(Entry { coord, .. }) = entry else {

@@ -10,16 +10,16 @@ use serde_json::Value;
 use herald_base::clock;
 use herald_client::http::{HttpClient, Method, RequestError};
 
-use super::connection::Connection;
-use super::interruption::Interruption;
+use super::connection::ConnectionFlags;
+use super::interrupt::InterruptListener;
 use super::table::{row, table};
-use super::text::{Format, escape, since, to_the_second};
+use super::text::{Format, escape, format_since, truncate_to_seconds};
 use super::{Exit, block_on, flags, print};
 
 /// Blocking query wait time for `-watch`. It is short because voter changes do not wake the query.
-const WAIT: &str = "3s";
+const WATCH_WAIT: &str = "3s";
 /// Minimum interval between reads with `-watch`.
-const PAUSE: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows what is down, why and since when, and whether the servers have a quorum. The exit code is
 /// 0 if everything is healthy, 2 if something is degraded, 3 if a service is down, there is no
@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Output format: `text` or `json`.
     #[arg(long, value_name = "format", default_value = "text")]
     format: Format,
@@ -43,9 +43,9 @@ struct Overview {
     status: String,
     leader: String,
     servers: Vec<Server>,
-    services: Counts,
-    instances: Counts,
-    nodes: Counts,
+    services: HealthCounts,
+    instances: HealthCounts,
+    nodes: HealthCounts,
     cause_count: usize,
     causes: Vec<Cause>,
     troubled: Vec<Service>,
@@ -63,7 +63,7 @@ struct Failover {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Counts {
+struct HealthCounts {
     all: usize,
     up: usize,
     down: usize,
@@ -103,8 +103,9 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     if options.watch {
         return Ok(block_on(watch(&client, options.format))??);
     }
-    let (_, answer) = block_on(read(&client, 0))?.context("Error reading the status")?;
-    let (overview, text) = describe(&answer, options.format)?;
+    let (_, response) =
+        block_on(fetch_overview(&client, 0))?.context("Error reading the status")?;
+    let (overview, text) = describe(&response, options.format)?;
     print(&text);
     match overview.status.as_str() {
         "passing" => Ok(()),
@@ -114,35 +115,37 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 /// Fetches the overview and its index. The read is stale, so it needs no leader.
-async fn read(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
-    let path = format!("/v1/internal/ui/overview?stale&wait={WAIT}&index={index}");
-    let (headers, answer) = client.read(Method::GET, &path, "").await?;
+async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
+    let path = format!("/v1/internal/ui/overview?stale&wait={WATCH_WAIT}&index={index}");
+    let (headers, response) = client.read(Method::GET, &path, "").await?;
     let index = headers.get("x-consul-index");
     let index = index.and_then(|it| it.to_str().ok()?.parse().ok());
-    Ok((index.unwrap_or_default(), answer))
+    Ok((index.unwrap_or_default(), response))
 }
 
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
-    let mut interruption = Interruption::listen()?;
+    let mut interruption = InterruptListener::listen()?;
     let follow = async {
         // The first read is not retried: its failure most likely means the command is wrong.
-        let mut answer = Ok(read(client, 0).await.context("Error reading the status")?);
+        let mut response = Ok(fetch_overview(client, 0)
+            .await
+            .context("Error reading the status")?);
         let mut last = String::new();
         loop {
-            let (index, text) = match answer {
-                Ok((index, answer)) => (index, describe(&answer, format)?.1),
+            let (index, text) = match response {
+                Ok((index, response)) => (index, describe(&response, format)?.1),
                 Err(error) => (0, describe_error(&error, format)),
             };
             if text != last {
                 // JSON needs no separator, since programs read one value after another.
                 if format == Format::Text {
-                    print(&format!("--- {}\n", to_the_second(&now())));
+                    print(&format!("--- {}\n", truncate_to_seconds(&now())));
                 }
                 print(&text);
                 last = text;
             }
-            tokio::time::sleep(PAUSE).await;
-            answer = read(client, index).await;
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            response = fetch_overview(client, index).await;
         }
     };
     tokio::select! {
@@ -162,8 +165,8 @@ fn describe_error(error: &RequestError, format: Format) -> String {
     }
 }
 
-fn describe(answer: &Value, format: Format) -> Result<(Overview, String)> {
-    let overview = Overview::deserialize(answer).context("Error reading the status")?;
+fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
+    let overview = Overview::deserialize(response).context("Error reading the status")?;
     let text = match format {
         // Before bootstrap there is nothing to count.
         Format::Text if overview.servers.is_empty() => {
@@ -176,14 +179,14 @@ fn describe(answer: &Value, format: Format) -> Result<(Overview, String)> {
             overview.failovers(),
         ]
         .concat(),
-        Format::Json => format!("{answer:#}\n"),
+        Format::Json => format!("{response:#}\n"),
     };
     Ok((overview, text))
 }
 
 impl Overview {
     fn summary(&self) -> String {
-        let Counts {
+        let HealthCounts {
             all,
             down,
             degraded,
@@ -228,8 +231,8 @@ impl Overview {
     }
 
     fn quorum(&self) -> String {
-        let lost = self.servers.iter().filter(|server| !server.alive);
-        let lost = lost.map(|server| &server.name).collect_vec();
+        let not_alive = self.servers.iter().filter(|server| !server.alive);
+        let not_alive = not_alive.map(|server| &server.name).collect_vec();
         let (all, needed) = (self.servers.len(), self.servers.len() / 2 + 1);
         let leader = match self.leader.as_str() {
             "" => "no leader".to_owned(),
@@ -237,12 +240,12 @@ impl Overview {
         };
         let text = format!(
             "{} of {all} alive, quorum is {needed}, {leader}",
-            all - lost.len()
+            all - not_alive.len()
         );
-        if lost.is_empty() {
+        if not_alive.is_empty() {
             return text;
         }
-        format!("{text}; not alive: {}", lost.iter().join(", "))
+        format!("{text}; not alive: {}", not_alive.iter().join(", "))
     }
 
     fn causes(&self) -> String {
@@ -254,7 +257,7 @@ impl Overview {
             row![
                 cause.text,
                 cause.instances,
-                since(cause.since.as_deref()),
+                format_since(cause.since.as_deref()),
                 names
             ]
         });
@@ -269,7 +272,13 @@ impl Overview {
         let rows = self.troubled.iter().map(|it| {
             let state = if it.up == 0 { "down" } else { "degraded" };
             let up = format!("{} of {}", it.up, it.all);
-            row![it.name, state, up, since(it.since.as_deref()), it.output]
+            row![
+                it.name,
+                state,
+                up,
+                format_since(it.since.as_deref()),
+                it.output
+            ]
         });
         let all = self.services.down.saturating_add(self.services.degraded);
         section(row!["Service", "State", "Up", "Since", "Why"], rows, all)

@@ -8,18 +8,18 @@ use serde_json::{Map, Value};
 use herald_client::explanation::Explanation;
 use herald_client::http::{HttpClient, RequestError};
 
-use crate::config::nearest;
+use crate::config::closest_match;
 
 /// Adds a note with a similar name if the explained name does not exist. Does nothing if a request
 /// fails.
-pub(super) async fn add(explanation: &mut Explanation, client: &HttpClient) {
+pub(super) async fn add_suggestion(explanation: &mut Explanation, client: &HttpClient) {
     let is_known = explanation.service.is_some() || explanation.node.is_some();
     if is_known || !explanation.records.answer.is_empty() {
         return;
     }
     if let Ok(names) = KnownNames::fetch(client).await {
         let name = explanation.name.trim_end_matches('.');
-        explanation.notes.extend(names.advise(name));
+        explanation.notes.extend(names.suggest(name));
     }
 }
 
@@ -53,7 +53,7 @@ impl KnownNames {
     }
 
     /// Returns a hint about `name`, which must be in lower case without a trailing dot.
-    fn advise(&self, name: &str) -> Option<String> {
+    fn suggest(&self, name: &str) -> Option<String> {
         let domain = &self.domain;
         let relative = self.strip_domain(name)?;
         match self.correct(relative).map(|it| format!("{it}.{domain}")) {
@@ -72,7 +72,7 @@ impl KnownNames {
         }
         let misspelt = || {
             let (relative, last) = name.rsplit_once('.')?;
-            nearest(last, &[&self.domain]).map(|_| relative)
+            closest_match(last, &[&self.domain]).map(|_| relative)
         };
         let relative = name.strip_suffix(&format!(".{}", self.domain));
         Some(relative.or_else(misspelt).unwrap_or(name))
@@ -94,7 +94,7 @@ impl KnownNames {
                 }
                 _ => format!("{}.node", closest(word, &self.nodes)?),
             },
-            [before @ .., keyword] => match nearest(keyword, &["service", "node"])? {
+            [before @ .., keyword] => match closest_match(keyword, &["service", "node"])? {
                 "node" => format!("{}.node", closest(&before.join("."), &self.nodes)?),
                 _ => format!("{}.service", self.correct_service(before)?),
             },
@@ -120,5 +120,5 @@ impl KnownNames {
 
 fn closest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    nearest(word, &names)
+    closest_match(word, &names)
 }

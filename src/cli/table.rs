@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_without_trailing_blanks() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let rows = [["Node", "Address", "DC"], ["a-long-name", "10.0.0.1", ""]];
         let rows = rows.map(|row| row.map(str::to_owned));
         assert_eq!(
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_can_neither_end_its_line_nor_move_its_neighbours() {
+    fn control_characters_in_cells_are_escaped() {
         let rows = [["Node", "DC"], ["a\u{1b}[2J\nb", "dc1"]];
         let rows = rows.map(|row| row.map(str::to_owned));
         assert_eq!(table(&rows), "Node           DC\na\\u{1b}[2J\\nb  dc1\n");

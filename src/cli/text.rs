@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools;
 
-use herald_base::log::is_effective;
+use herald_base::log::is_terminal_control;
 
 /// A command's output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -17,86 +17,86 @@ pub(super) enum Format {
 }
 
 /// Drops the fractional seconds from an RFC 3339 time in UTC.
-pub(super) fn to_the_second(time: &str) -> String {
+pub(super) fn truncate_to_seconds(time: &str) -> String {
     match time.split_once('.') {
-        Some((whole, _)) => format!("{whole}Z"),
+        Some((buffer, _)) => format!("{buffer}Z"),
         None => time.to_owned(),
     }
 }
 
 /// Formats a start time, or `unknown` if there is none.
-pub(super) fn since(time: Option<&str>) -> String {
-    time.map_or_else(|| "unknown".to_owned(), to_the_second)
+pub(super) fn format_since(time: Option<&str>) -> String {
+    time.map_or_else(|| "unknown".to_owned(), truncate_to_seconds)
 }
 
 /// Escapes `text` to a single line. Control characters, line separators and bidirectional controls
 /// become `\n` or `\u{1b}` escapes.
 pub(super) fn escape(text: &str) -> Cow<'_, str> {
-    escape_but(text, &[])
+    escape_except(text, &[])
 }
 
 /// Escapes a line, but preserves its tabs.
-pub(super) fn escape_but_tabs(text: &str) -> Cow<'_, str> {
-    escape_but(text, &['\t'])
+pub(super) fn escape_except_tabs(text: &str) -> Cow<'_, str> {
+    escape_except(text, &['\t'])
 }
 
 /// Escapes multi-line text, but preserves newlines and tabs.
 pub(super) fn escape_lines(text: &str) -> Cow<'_, str> {
-    escape_but(text, &['\n', '\t'])
+    escape_except(text, &['\n', '\t'])
 }
 
 /// Formats the entries of `map` as `key=value`, joined by `separator`.
-pub(super) fn pairs(map: &BTreeMap<String, String>, separator: &str) -> String {
+pub(super) fn format_pairs(map: &BTreeMap<String, String>, separator: &str) -> String {
     let mut pairs = map.iter().map(|(key, value)| format!("{key}={value}"));
     pairs.join(separator)
 }
 
-fn escape_but<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
-    let escapes = |letter: char| is_effective(letter) && !kept.contains(&letter);
+fn escape_except<'a>(text: &'a str, preserved: &[char]) -> Cow<'a, str> {
+    let escapes = |ch: char| is_terminal_control(ch) && !preserved.contains(&ch);
     if !text.contains(escapes) {
         return Cow::Borrowed(text);
     }
-    let mut spelled = String::with_capacity(text.len() + 16);
-    for letter in text.chars() {
-        if escapes(letter) {
-            spelled.extend(letter.escape_default());
+    let mut escaped = String::with_capacity(text.len() + 16);
+    for ch in text.chars() {
+        if escapes(ch) {
+            escaped.extend(ch.escape_default());
         } else {
-            spelled.push(letter);
+            escaped.push(ch);
         }
     }
-    Cow::Owned(spelled)
+    Cow::Owned(escaped)
 }
 
 /// Maximum length of a UTF-8 character, in bytes.
-const CHARACTER_OCTETS_MAX: usize = 4;
+const MAX_UTF8_BYTES: usize = 4;
 
 /// Escapes text that arrives in chunks, which may end in the middle of a character.
 #[derive(Debug, Default)]
-pub(super) struct Stream {
-    /// An incomplete trailing character: fewer than [`CHARACTER_OCTETS_MAX`] bytes.
-    begun: Vec<u8>,
+pub(super) struct StreamEscaper {
+    /// An incomplete trailing character: fewer than [`MAX_UTF8_BYTES`] bytes.
+    partial: Vec<u8>,
 }
 
-impl Stream {
+impl StreamEscaper {
     /// Escapes the complete characters so far. Invalid UTF-8 becomes the replacement character.
-    pub(super) fn escape_lines(&mut self, octets: &[u8]) -> String {
-        let mut whole = std::mem::take(&mut self.begun);
-        whole.extend_from_slice(octets);
-        let mut shown = String::with_capacity(whole.len());
-        let mut chunks = whole.utf8_chunks().peekable();
+    pub(super) fn escape_lines(&mut self, bytes: &[u8]) -> String {
+        let mut buffer = std::mem::take(&mut self.partial);
+        buffer.extend_from_slice(bytes);
+        let mut output = String::with_capacity(buffer.len());
+        let mut chunks = buffer.utf8_chunks().peekable();
         while let Some(chunk) = chunks.next() {
-            shown += &escape_lines(chunk.valid());
+            output += &escape_lines(chunk.valid());
             let invalid = chunk.invalid();
             let unfinished = std::str::from_utf8(invalid)
                 .is_err_and(|error| error.error_len().is_none() && !invalid.is_empty());
             // Only an incomplete sequence at the very end can be completed by the next chunk.
-            if unfinished && chunks.peek().is_none() && invalid.len() < CHARACTER_OCTETS_MAX {
-                self.begun = invalid.to_vec();
+            if unfinished && chunks.peek().is_none() && invalid.len() < MAX_UTF8_BYTES {
+                self.partial = invalid.to_vec();
             } else if !invalid.is_empty() {
-                shown.push(char::REPLACEMENT_CHARACTER);
+                output.push(char::REPLACEMENT_CHARACTER);
             }
         }
-        shown
+        output
     }
 }
 
@@ -105,8 +105,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_terminal_would_carry_out_is_spelled() {
-        for (text, shown) in [
+    fn terminal_control_characters_are_escaped() {
+        for (text, output) in [
             ("web-1 ünï \\n", "web-1 ünï \\n"),
             ("a\u{1b}[31mred", "a\\u{1b}[31mred"),
             ("\u{7}\0\u{7f}", "\\u{7}\\u{0}\\u{7f}"),
@@ -114,26 +114,26 @@ mod tests {
             ("\u{9b}2J", "\\u{9b}2J"),
             ("a\u{202e}b\u{2028}", "a\\u{202e}b\\u{2028}"),
         ] {
-            assert_eq!(escape(text), shown);
+            assert_eq!(escape(text), output);
         }
-        assert_eq!(escape_but_tabs("a\tb\n"), "a\tb\\n");
+        assert_eq!(escape_except_tabs("a\tb\n"), "a\tb\\n");
         assert_eq!(escape_lines("a\n\tb\r\u{1b}c\n"), "a\n\tb\\r\\u{1b}c\n");
     }
 
     #[test]
-    fn a_text_in_parts_reads_like_the_whole() {
+    fn chunked_escaping_matches_whole_text() {
         let text = "ü\u{1b}[0m \u{9b}€\n😀\n";
         for size in 1..text.len() {
-            let mut stream = Stream::default();
+            let mut stream = StreamEscaper::default();
             let parts = text.as_bytes().chunks(size);
-            let shown: String = parts.map(|part| stream.escape_lines(part)).collect();
-            assert_eq!(shown, escape_lines(text), "parts of {size}");
+            let output: String = parts.map(|part| stream.escape_lines(part)).collect();
+            assert_eq!(output, escape_lines(text), "parts of {size}");
         }
     }
 
     #[test]
-    fn octets_that_are_no_text_are_replaced() {
-        let mut stream = Stream::default();
+    fn invalid_utf8_is_replaced() {
+        let mut stream = StreamEscaper::default();
         assert_eq!(stream.escape_lines(b"a\xffb\xe2\x82"), "a\u{fffd}b");
         assert_eq!(stream.escape_lines(b"c\n"), "\u{fffd}c\n");
         assert_eq!(stream.escape_lines(b"\x9b2J"), "\u{fffd}2J");

@@ -3,7 +3,7 @@
 
 use clap::{Arg, ArgAction};
 
-use super::flags::{is_boolean, plain};
+use super::flags::{is_boolean, strip_backticks};
 use super::{COMMANDS, Command, Definition, VERSION};
 
 /// Returns the definition of `herald` with all its commands.
@@ -15,7 +15,7 @@ pub(super) fn tree() -> clap::Command {
 
 /// Builds a command that requires a subcommand.
 fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap::Command {
-    let below = commands.iter().map(|command| match command.definition {
+    let subcommands = commands.iter().map(|command| match command.definition {
         Definition::Flags(definition) => leaf(command.name, command.about, &definition()),
         Definition::Below(commands) => branch(command.name, command.about, commands),
     });
@@ -25,30 +25,32 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
         .disable_help_subcommand(true)
         .subcommand_required(true)
         .arg(help())
-        .subcommands(below)
+        .subcommands(subcommands)
 }
 
 /// Builds a command with its flags as users type them: sorted, and booleans without a value.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
     let named = clap::Command::new(name)
         .about(about)
-        .long_about(plain(command.get_long_about().or(command.get_about())))
+        .long_about(strip_backticks(
+            command.get_long_about().or(command.get_about()),
+        ))
         .disable_help_flag(true)
         .arg(help());
     let mut arguments: Vec<&Arg> = command.get_arguments().collect();
     arguments.sort_by_key(|argument| argument.get_long());
-    let places = arguments.into_iter().zip(1..);
-    places.fold(named, |named, (argument, place)| {
+    let ordered = arguments.into_iter().zip(1..);
+    ordered.fold(named, |named, (argument, position)| {
         let argument = if is_boolean(argument) {
             Arg::new(argument.get_id().clone())
                 .action(ArgAction::SetTrue)
                 .long(argument.get_long().unwrap_or_default().to_owned())
-                .help(plain(argument.get_help()))
+                .help(strip_backticks(argument.get_help()))
         } else {
-            let help = plain(argument.get_help());
+            let help = strip_backticks(argument.get_help());
             argument.clone().help(help)
         };
-        named.arg(argument.display_order(place))
+        named.arg(argument.display_order(position))
     })
 }
 
@@ -65,18 +67,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_whole_command_line_is_sound() {
+    fn command_tree_is_valid() {
         tree().debug_assert();
     }
 
     #[test]
-    fn every_flag_says_what_it_does() {
+    fn every_flag_has_help() {
         fn check(command: &clap::Command) {
             for argument in command.get_arguments() {
-                let (command, argument, said) =
+                let (command, argument, help_text) =
                     (command.get_name(), argument.get_id(), argument.get_help());
-                let said = said.is_some_and(|text| !text.to_string().is_empty());
-                assert!(said, "{command} {argument}");
+                let help_text = help_text.is_some_and(|text| !text.to_string().is_empty());
+                assert!(help_text, "{command} {argument}");
             }
             command.get_subcommands().for_each(check);
         }

@@ -9,13 +9,13 @@ use tokio::process::ChildStdin;
 
 use herald_client::exchange::drive;
 use herald_health::subprocess::{
-    Foreground, Input, Outcome, SignalPolicy, Signals, is_fatal, shell,
+    ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome, is_fatal, shell_command,
 };
 
-use super::connection::{Connection, ServerRead};
+use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::watch::{Change, INDEX_VARIABLE, ReadError, Selection, Subject, View};
+use crate::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: is_fatal,
@@ -29,9 +29,9 @@ const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// Key to watch; required for type key.
     #[arg(long, value_name = "key")]
     key: Option<String>,
@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let subject = options.subject()?;
     let client = options.connection.client()?;
     if options.program.is_empty() {
-        let shown = block_on(subject.show(&client))?.context("Error querying agent")?;
+        let shown = block_on(subject.read_pretty(&client))?.context("Error querying agent")?;
         print(&format!("{shown}\n"));
         return Ok(());
     }
@@ -77,23 +77,23 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         words: options.program,
         shell: options.shell,
     };
-    block_on(follow(View::new(client, subject), &program))??;
+    block_on(run_on_changes(Watcher::new(client, subject), &program))??;
     Ok(())
 }
 
 impl Options {
     fn subject(&self) -> Result<Subject> {
-        let truth = |text: &str| {
-            let truth = flags::truth(text);
-            truth.with_context(|| format!("-passingonly={text}: expected true or false"))
+        let parse_flag = |text: &str| {
+            let parse_flag = flags::parse_bool(text);
+            parse_flag.with_context(|| format!("-passingonly={text}: expected true or false"))
         };
-        let selection = Selection {
+        let selection = WatchOptions {
             kind: self.kind.clone(),
             key: self.key.clone(),
             prefix: self.prefix.clone(),
             service: self.service.clone(),
             tags: self.tag.clone(),
-            passing_only: self.passingonly.as_deref().map(truth).transpose()?,
+            passing_only: self.passingonly.as_deref().map(parse_flag).transpose()?,
             state: self.state.clone(),
             name: self.name.clone(),
             datacenter: self.read.datacenter.clone(),
@@ -105,11 +105,11 @@ impl Options {
 
 /// Runs `program` with the current view and on every change, until it fails or the watch is
 /// interrupted.
-async fn follow(mut view: View, program: &Program) -> Result<()> {
+async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
     let mut signals = Signals::listen()?;
     // The first read is not retried: its failure most likely means the command is wrong.
     let mut change = tokio::select! {
-        first = view.read() => first.context("Error querying agent")?,
+        first = view.poll_once() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
     };
     let failed = |error: &ReadError, pause: Duration| {
@@ -123,7 +123,7 @@ async fn follow(mut view: View, program: &Program) -> Result<()> {
         && program.run(&input, &mut signals).await?
     {
         change = tokio::select! {
-            next = view.next(failed) => Some(next),
+            next = view.next_change(failed) => Some(next),
             () = signals.interrupted() => None,
         };
     }
@@ -139,16 +139,17 @@ struct Program {
 impl Program {
     /// Runs the program to completion with `change` on its standard input. Returns `false` if the
     /// watch was interrupted, which terminates the program.
-    async fn run(&self, change: &Change, signals: &mut Signals) -> Result<bool> {
+    async fn run(&self, change: &WatchUpdate, signals: &mut Signals) -> Result<bool> {
         let (line, index) = (self.words.join(" "), change.index.to_string());
         let args = if self.shell {
-            shell(&line)
+            shell_command(&line)
         } else {
             self.words.clone()
         };
-        let variables = [(INDEX_VARIABLE, index.as_str())];
-        let mut program = Foreground::start(&args, &variables, Input::Piped, SIGNAL_POLICY)
-            .with_context(|| format!("Error executing handler {line:?}"))?;
+        let variables = [(INDEX_ENV_VAR, index.as_str())];
+        let mut program =
+            ForegroundProcess::spawn(&args, &variables, StdinMode::Piped, SIGNAL_POLICY)
+                .with_context(|| format!("Error executing handler {line:?}"))?;
         let stdin = program
             .take_stdin()
             .context("the handler has no standard input")?;
@@ -160,15 +161,15 @@ impl Program {
             drop(stdin);
         };
         match drive(program.wait(signals), feed).await {
-            Outcome::Ended(status) => {
+            WaitOutcome::Exited(status) => {
                 ensure!(status.success(), "Error executing handler: {status}");
                 Ok(true)
             }
-            Outcome::Interrupted => {
+            WaitOutcome::Interrupted => {
                 program.terminate().await;
                 Ok(false)
             }
-            Outcome::NeedsTerminal => {
+            WaitOutcome::NeedsTerminal => {
                 program.terminate().await;
                 bail!("Error executing handler: it needs the terminal, which another job has")
             }
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn types_and_conditions_become_reads() {
+    fn flags_map_to_api_paths() {
         for (line, expected) in [
             ("-type key -key a/b -stale", "/v1/kv/a/b?stale="),
             ("-type keyprefix -prefix a/", "/v1/kv/a/*"),
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_watched_is_refused_with_the_reason() {
+    fn invalid_flag_combinations_are_rejected_with_reason() {
         for (line, part) in [
             ("", "-type is missing"),
             (
@@ -237,8 +238,8 @@ mod tests {
                 "expected true or false",
             ),
         ] {
-            let refused = path(line).unwrap_err();
-            assert!(refused.contains(part), "{line}: {refused}");
+            let rejection = path(line).unwrap_err();
+            assert!(rejection.contains(part), "{line}: {rejection}");
         }
     }
 }

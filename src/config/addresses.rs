@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use herald_base::document::Field;
 use herald_base::document::keys::{Key, key_with};
-use herald_gossip::pool::Target;
+use herald_gossip::pool::JoinTarget;
 
 use super::{interfaces, template};
 
 /// Reads an IP address, or a template that yields one.
 pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
-    field.filled()?.parse("an IP address as a string", read_ip)
+    field
+        .non_empty()?
+        .parse("an IP address as a string", read_ip)
 }
 
 /// Declares a port setting, where -1 means disabled.
@@ -23,8 +25,8 @@ pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
 
 /// Reads space-separated IP addresses. An empty list counts as unset.
 pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
-    let wanted = "IP addresses as a string, separated by spaces";
-    let list = field.parse(wanted, |text| match text.strip_prefix("unix://") {
+    let expected = "IP addresses as a string, separated by spaces";
+    let list = field.parse(expected, |text| match text.strip_prefix("unix://") {
         Some(path) => Err(format!("Unix socket {path:?} is not supported yet")),
         None => expand(text)?.split_whitespace().map(read_ip).collect(),
     });
@@ -32,16 +34,16 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
 }
 
 /// Reads a list of join targets.
-pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<Target>> {
-    let wanted = "a name or address with an optional port as a string";
-    let lists = field.list(|it| it.parse(wanted, read_targets))?;
+pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
+    let expected = "a name or address with an optional port as a string";
+    let lists = field.list(|it| it.parse(expected, read_targets))?;
     if !lists.is_empty() && lists.iter().all(Vec::is_empty) {
-        return field.refuse(format!("address template: {NO_ADDRESS}"));
+        return field.reject(format!("address template: {NO_ADDRESS}"));
     }
     Some(lists.concat())
 }
 
-fn read_targets(text: &str) -> Result<Vec<Target>, String> {
+fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
     let mut words = text.split_whitespace();
     if words.any(|word| word.starts_with("provider=")) {
         return Err(format!(
@@ -51,7 +53,7 @@ fn read_targets(text: &str) -> Result<Vec<Target>, String> {
     let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
     match expand_or_empty(text)? {
         Cow::Borrowed(plain) => Ok(vec![valid(plain)?]),
-        Cow::Owned(chosen) => chosen.split_whitespace().map(valid).collect(),
+        Cow::Owned(addresses) => addresses.split_whitespace().map(valid).collect(),
     }
 }
 
@@ -71,7 +73,7 @@ const NO_ADDRESS: &str = "no address of this machine matches";
 /// as at least one address remains.
 pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
     match expand_or_empty(text)? {
-        Cow::Owned(chosen) if chosen.is_empty() => {
+        Cow::Owned(addresses) if addresses.is_empty() => {
             Err(format!("address template {text:?}: {NO_ADDRESS}"))
         }
         expanded => Ok(expanded),
@@ -87,22 +89,22 @@ fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
 }
 
 /// Maximum length of a host name, in bytes (RFC 1035 §2.3.4).
-const HOST_OCTETS_MAX: usize = 253;
+const MAX_HOST_BYTES: usize = 253;
 
 fn validate_target(target: &str) -> Result<(), String> {
-    let refuse = |reason: &str| Err(format!("{target:?} is not a valid join address: {reason}"));
+    let reject = |reason: &str| Err(format!("{target:?} is not a valid join address: {reason}"));
     if target.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
     let port = if let Some(rest) = target.strip_prefix('[') {
         match rest.split_once(']') {
             Some((host, port)) if host.parse::<IpAddr>().is_ok() => port,
-            _ => return refuse("the brackets must contain an IP address"),
+            _ => return reject("the brackets must contain an IP address"),
         }
     } else {
         let (host, port) = target.split_at(target.find(':').unwrap_or(target.len()));
         if !is_host(host) {
-            return refuse("expected a name or address, and perhaps a port");
+            return reject("expected a name or address, and perhaps a port");
         }
         port
     };
@@ -110,13 +112,13 @@ fn validate_target(target: &str) -> Result<(), String> {
     match number {
         Some(1_u16..) => Ok(()),
         None if port.is_empty() => Ok(()),
-        _ => refuse("its port is not a number from 1 to 65535"),
+        _ => reject("its port is not a number from 1 to 65535"),
     }
 }
 
 fn is_host(text: &str) -> bool {
-    let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_.".contains(&octet);
-    (1..=HOST_OCTETS_MAX).contains(&text.len()) && text.bytes().all(fits)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=MAX_HOST_BYTES).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 #[cfg(test)]
@@ -124,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_may_choose_nothing_beside_another_address() {
+    fn empty_template_is_allowed_next_to_another_address() {
         let nothing = r#"{{ GetInterfaceIP "no-such-link" }}"#;
         assert_eq!(
             expand(&format!("{nothing} 127.0.0.1")).unwrap(),

@@ -85,8 +85,8 @@ fn is_shared(address: Ipv4Addr) -> bool {
 fn candidates() -> Vec<Candidate> {
     let found = interfaces::all().into_iter();
     found
-        .filter_map(|own| match own.address {
-            IpAddr::V4(address) if !address.is_loopback() => Some((address, own.name)),
+        .filter_map(|interface| match interface.address {
+            IpAddr::V4(address) if !address.is_loopback() => Some((address, interface.name)),
             _ => None,
         })
         .collect()
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn candidates_and_flags_are_named_where_there_is_a_choice() {
+    fn ambiguous_address_error_lists_candidates_and_flags() {
         let both = [
             candidate([192, 168, 0, 1], "docker0"),
             candidate([10, 1, 2, 3], "eth0"),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_address_is_advertised_and_a_given_one_wins() {
+    fn advertise_addr_overrides_bind_addr() {
         let (bind, given) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
         assert_eq!(choose(None, bind).unwrap(), bind);
         assert_eq!(choose(Some(given), bind).unwrap(), given);

@@ -8,36 +8,36 @@ use herald_base::tls::{self, Tls, TlsConfig, TlsError};
 use herald_dns as dns;
 
 use super::error::ConfigError;
-use super::identity::{Host, Identity};
+use super::identity::{HostSettings, Identity};
+use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
-use super::written::KeyValues;
-use super::{Config, Flags, later, recursors};
+use super::{Config, Flags, recursors, unsupported};
 
 /// The validated values of all settings, in the order in which their defaults depend on each other.
 pub(super) struct Values {
-    host: Setter<Host>,
+    host: Setter<HostSettings>,
     identity: Setter<Identity>,
-    parts: Setter<Config>,
-    reloaded: Vec<&'static str>,
+    components: Setter<Config>,
+    reloadable: Vec<&'static str>,
 }
 
 /// Reads all settings in `tree`, or returns every error in it.
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     let read = document::read(tree.clone(), Dialect::File, |fields| {
-        later::take(fields);
+        unsupported::consume(fields);
         // `load` renames these settings to their legacy names before merging files.
         fields.section("ui_config").get::<bool>("enabled");
         fields.section("ui_config").get::<String>("content_path");
         let mut source = Source {
             fields,
             is_wan: false,
-            reloaded: Vec::new(),
+            reloadable: Vec::new(),
         };
         Values {
-            host: Host::read(&mut source),
+            host: HostSettings::read(&mut source),
             identity: Identity::read(&mut source),
-            parts: Config::read(&mut source),
-            reloaded: source.reloaded,
+            components: Config::read(&mut source),
+            reloadable: source.reloadable,
         }
     });
     read.map(|(values, _)| values)
@@ -46,52 +46,56 @@ pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
 /// Builds the configuration from `tree`. `load_warnings` are the warnings from loading its files.
 pub(super) fn assemble(
     tree: &Node,
-    found: &[Problem],
+    load_warnings: &[Problem],
     flags: &Flags,
 ) -> Result<Config, ConfigError> {
     let values = read(tree).map_err(ConfigError::Values)?;
-    let mut host = Host::default();
+    let mut host = HostSettings::default();
     (values.host)(&mut host);
     let mut identity = host.identity(flags.development)?;
     (values.identity)(&mut identity);
     identity.validate(&host, tree)?;
     let mut config = Config::new(&host, &identity);
-    (values.parts)(&mut config);
+    (values.components)(&mut config);
 
-    config.answers.own_networks = Config::own_networks();
-    validate_domains(&config.answers)?;
-    config.answers.recursors.addresses = recursors::resolve(&config.answers.recursors.entries)
-        .map_err(|reason| tree.problem("recursors", &reason))?;
+    config.dns_options.local_networks = Config::local_networks();
+    validate_domains(&config.dns_options)?;
+    config.dns_options.recursors.addresses =
+        recursors::resolve(&config.dns_options.recursors.entries)
+            .map_err(|reason| tree.problem("recursors", &reason))?;
     validate_recursors(&config, tree)?;
-    dns::Settings::new(config.answers.clone())?;
+    dns::Settings::new(config.dns_options.clone())?;
 
-    let certificates = certificates(&config, tree)?;
+    let certificates = load_tls(&config, tree)?;
     if let Some(rpc) = &mut config.rpc {
-        rpc.tls = certificates.clone().filter(|_| config.tls.serves());
+        rpc.tls = certificates.clone().filter(|_| config.tls.accepts_tls());
         rpc.tls_only = config.tls.verify_incoming;
     }
-    config.calls.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
-    config.calls.tls = certificates.filter(|_| config.tls.verifies_servers());
-    config.raft.tls.clone_from(&config.calls.tls);
+    config.rpc_pool.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
+    config.rpc_pool.tls = certificates.filter(|_| config.tls.verifies_servers());
+    config.raft.tls.clone_from(&config.rpc_pool.tls);
 
     config.flags = flags.clone();
-    config.written = KeyValues::of(tree, &values.reloaded);
-    config.warnings = warnings(found, tree, &config);
+    config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
+    config.warnings = warnings(load_warnings, tree, &config);
     Ok(config)
 }
 
 /// Loads the TLS files, if any are configured.
-fn certificates(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
+fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
     let (mut settings, identity) = (config.tls.clone(), &config.identity);
     // A client agent accepts no incoming RPC connections.
     settings.verify_incoming &= identity.server;
     if settings == TlsConfig::default() {
         return Ok(None);
     }
-    let server_name = format!("server.{}.{}", identity.datacenter, config.answers.domain);
+    let server_name = format!(
+        "server.{}.{}",
+        identity.datacenter, config.dns_options.domain
+    );
     match Tls::load(&settings, &server_name) {
-        Err(TlsError::Lacking { setting, lacking }) => {
-            let key = tls::spelling(tree, setting);
+        Err(TlsError::MissingSetting { setting, lacking }) => {
+            let key = tls::configured_key(tree, setting);
             Err(tree.problem(&key, &format!("needs {lacking}")).into())
         }
         loaded => Ok(Some(loaded?)),
@@ -101,15 +105,15 @@ fn certificates(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError
 /// Rejects a recursor that is this agent itself, because every external query would loop.
 fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     let listeners = config.dns_addresses();
-    let is_own = |recursor: &&SocketAddr| {
+    let is_self = |recursor: &&SocketAddr| {
         listeners.iter().any(|own| {
-            let is_everywhere = own.ip().is_unspecified() && own.is_ipv4() == recursor.is_ipv4();
+            let is_wildcard = own.ip().is_unspecified() && own.is_ipv4() == recursor.is_ipv4();
             let is_local =
                 recursor.ip().is_loopback() || recursor.ip() == config.identity.server_address.ip();
-            own == *recursor || (is_everywhere && is_local && own.port() == recursor.port())
+            own == *recursor || (is_wildcard && is_local && own.port() == recursor.port())
         })
     };
-    match config.answers.recursors.addresses.iter().find(is_own) {
+    match config.dns_options.recursors.addresses.iter().find(is_self) {
         Some(own) => Err(tree
             .problem("recursors", &format!("{own} is this agent itself"))
             .into()),
@@ -118,10 +122,10 @@ fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
 }
 
 /// Rejects domains that would shadow reverse lookups or each other.
-fn validate_domains(answers: &dns::Options) -> Result<(), ConfigError> {
+fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
     // Only the default has a trailing dot.
-    let domain = answers.domain.trim_end_matches('.');
-    let alternative = answers.alt_domain.as_deref();
+    let domain = options.domain.trim_end_matches('.');
+    let alternative = options.alt_domain.as_deref();
     let given = [("domain", Some(domain)), ("alt_domain", alternative)];
     let mut problems: Vec<Problem> = given
         .into_iter()
@@ -129,12 +133,12 @@ fn validate_domains(answers: &dns::Options) -> Result<(), ConfigError> {
         .filter(|(_, domain)| domain.rsplit('.').next() == Some("arpa"))
         .map(|(key, domain)| {
             let message = format!("domain {domain:?} is arpa or below it, where reverse names are");
-            Problem::about(key, message)
+            Problem::for_key(key, message)
         })
         .collect();
     if alternative == Some(domain) {
         let message = format!("domain {domain:?} is the same as the domain setting");
-        problems.push(Problem::about("alt_domain", message));
+        problems.push(Problem::for_key("alt_domain", message));
     }
     if problems.is_empty() {
         Ok(())

@@ -11,7 +11,7 @@ use herald_base::document::Problem;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A file or directory cannot be read.
-    #[error("config: cannot read {}: {}", .path.display(), without_number(.source))]
+    #[error("config: cannot read {}: {}", .path.display(), describe_io_error(.source))]
     Read {
         /// The path as given.
         path: PathBuf,
@@ -20,12 +20,12 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// A file exceeds the size limit.
-    #[error("config: {} has {octets} octets, at most {max} are read", .path.display())]
+    #[error("config: {} has {bytes} octets, at most {max} are read", .path.display())]
     Size {
         /// The path as given.
         path: PathBuf,
         /// The file's size, in bytes.
-        octets: u64,
+        bytes: u64,
         /// The size limit, in bytes.
         max: u64,
     },
@@ -77,7 +77,7 @@ impl From<Problem> for ConfigError {
 }
 
 /// Formats an I/O error in lower case, without its `(os error N)` suffix.
-pub(super) fn without_number(error: &io::Error) -> String {
+pub(super) fn describe_io_error(error: &io::Error) -> String {
     let text = error.to_string();
     let end = text.find(" (os error").unwrap_or(text.len());
     text.get(..end).unwrap_or(&text).to_lowercase()

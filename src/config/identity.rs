@@ -19,7 +19,7 @@ use super::{advertise, node_id};
 keys! {
     /// Settings that do not map directly to a component's field. A port of -1 means disabled, and 0
     /// lets the system choose.
-    pub(super) struct Host {
+    pub(super) struct HostSettings {
         /// Name of this node. Default: the host name.
         node: Option<NodeName> => key("node_name"),
         /// ID of this node. Default: the ID in the `node-id` file in `data_dir`, or a new one.
@@ -65,13 +65,13 @@ keys! {
     #[derive(Clone, Debug)]
     pub struct Identity {
         /// The node name (`node_name`). Default: the host name.
-        node: NodeName = node => derived().shown_as("NodeName", text),
+        node: NodeName = node => derived().shown_as("NodeName", as_string),
         /// The node ID (`node_id`). Default: the ID in the `node-id` file in `data_dir`, or a new
         /// one.
-        node_id: NodeId = id => derived().shown_as("NodeID", text),
+        node_id: NodeId = id => derived().shown_as("NodeID", as_string),
         /// Name of this agent's datacenter.
         datacenter: Datacenter = "dc1".parse().expect("dc1 is a valid datacenter name")
-            => key("datacenter").shown_as("Datacenter", text),
+            => key("datacenter").shown_as("Datacenter", as_string),
         /// Metadata of this node. Default: none.
         meta: Meta
             => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |it| it.iter().collect()),
@@ -82,7 +82,7 @@ keys! {
         bootstrap: bool => key("bootstrap").shown("Bootstrap"),
         /// Number of servers that bootstrap a cluster together, including this one. With 0, the
         /// server waits to be added to an existing cluster.
-        expect: u32 => integer("bootstrap_expect", 0..=u32::MAX.into()).shown("BootstrapExpect"),
+        bootstrap_expect: u32 => integer("bootstrap_expect", 0..=u32::MAX.into()).shown("BootstrapExpect"),
         /// Whether the agent runs in development mode (`-dev`).
         development: bool => derived().shown("DevMode"),
         /// The advertised RPC address (`advertise_addr` and `ports.server`).
@@ -90,12 +90,12 @@ keys! {
             => derived::<SocketAddr>().shown_as("ServerPort", |it| it.port().into()),
         /// The advertised LAN gossip address (`advertise_addr` and `ports.serf_lan`).
         serf_lan: SocketAddr = SocketAddr::new(lan, host.lan_port)
-            => derived::<SocketAddr>().shown_as("AdvertiseAddrLAN", |it| text(&it.ip())),
+            => derived::<SocketAddr>().shown_as("AdvertiseAddrLAN", |it| as_string(&it.ip())),
         /// The advertised WAN gossip address (`advertise_addr_wan` and `ports.serf_wan`). `None` if
         /// WAN gossip is disabled.
         serf_wan: Option<SocketAddr> = host.wan_port.map(|port| SocketAddr::new(wan, port)),
         /// Addresses or address templates on which HTTP and DNS listen.
-        client: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()]
+        client_addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()]
             => key_with("client_addr", ip_list).shown("ClientAddrs"),
         /// The address that agents in remote datacenters use (`advertise_addr_wan`). Default: the
         /// LAN address.
@@ -103,10 +103,10 @@ keys! {
         /// Directory for persistent state (`data_dir`).
         data_dir: Option<PathBuf> = host.data_dir.clone(),
     }
-    fn new(host: &Host, node: NodeName, id: NodeId, lan: IpAddr, wan: IpAddr);
+    fn new(host: &HostSettings, node: NodeName, id: NodeId, lan: IpAddr, wan: IpAddr);
 }
 
-impl Host {
+impl HostSettings {
     /// Resolves the node name, ID and advertise addresses, detecting those that are not configured.
     pub(super) fn identity(&self, development: bool) -> Result<Identity, ConfigError> {
         if self.data_dir.is_none() && !development {
@@ -117,7 +117,7 @@ impl Host {
         let node = self.node.clone().map_or_else(host_name, Ok)?;
         let id = match self.node_id {
             Some(id) => id,
-            None => node_id::kept(self.data_dir.as_deref())?.unwrap_or_else(NodeId::random),
+            None => node_id::load(self.data_dir.as_deref())?.unwrap_or_else(NodeId::random),
         };
         Ok(Identity {
             development,
@@ -127,7 +127,10 @@ impl Host {
 
     /// Returns the default DNS configuration, or `None` if DNS is disabled.
     pub(super) fn dns(&self, identity: &Identity) -> Option<dns::Config> {
-        let addresses = self.dns_addresses.as_ref().unwrap_or(&identity.client);
+        let addresses = self
+            .dns_addresses
+            .as_ref()
+            .unwrap_or(&identity.client_addresses);
         Some(dns::Config {
             addresses: addresses.clone(),
             port: self.dns_port?,
@@ -137,7 +140,10 @@ impl Host {
 
     /// Returns the default HTTP configuration.
     pub(super) fn http(&self, identity: &Identity) -> http::Config {
-        let addresses = self.http_addresses.as_ref().unwrap_or(&identity.client);
+        let addresses = self
+            .http_addresses
+            .as_ref()
+            .unwrap_or(&identity.client_addresses);
         let at = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
         http::Config {
             listen: addresses.iter().filter_map(at).collect(),
@@ -157,43 +163,43 @@ impl Identity {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn keep_node_id(&self) -> Result<(), node_id::NodeIdFileError> {
+    pub fn persist_node_id(&self) -> Result<(), node_id::NodeIdFileError> {
         let data_dir = self.data_dir.as_deref();
-        data_dir.map_or(Ok(()), |data_dir| node_id::keep(data_dir, self.node_id))
+        data_dir.map_or(Ok(()), |data_dir| node_id::save(data_dir, self.node_id))
     }
 
     /// Rejects conflicting settings, and converts a `bootstrap_expect` of 1 into `bootstrap`.
-    pub(super) fn validate(&mut self, host: &Host, tree: &Node) -> Result<(), Problem> {
+    pub(super) fn validate(&mut self, host: &HostSettings, tree: &Node) -> Result<(), Problem> {
         const NO_SERVER: &str = "only a server can bootstrap a cluster: add -server";
-        let expect = self.expect;
-        let refuse = |key, message: &str| Err(tree.problem(key, message));
+        let expect = self.bootstrap_expect;
+        let reject = |key, message: &str| Err(tree.problem(key, message));
         if expect > 0 && self.bootstrap {
             let text = format!("{expect} excludes bootstrap, which means that there are no others");
-            return refuse("bootstrap_expect", &text);
+            return reject("bootstrap_expect", &text);
         }
         if expect > 0 && self.development {
             let text =
                 format!("{expect} is not possible with -dev, where a server is always alone");
-            return refuse("bootstrap_expect", &text);
+            return reject("bootstrap_expect", &text);
         }
         if expect > 0 && !self.server {
-            return refuse("bootstrap_expect", NO_SERVER);
+            return reject("bootstrap_expect", NO_SERVER);
         }
         if self.bootstrap && !self.server {
-            return refuse("bootstrap", NO_SERVER);
+            return reject("bootstrap", NO_SERVER);
         }
         if self.server && host.server_port.is_none() {
             let text = "cannot be disabled on a server, because agents connect to it";
-            return refuse("ports.server", text);
+            return reject("ports.server", text);
         }
         if expect == 1 {
-            (self.bootstrap, self.expect) = (true, 0);
+            (self.bootstrap, self.bootstrap_expect) = (true, 0);
         }
         Ok(())
     }
 
     /// Returns this node's catalog entry.
-    pub(super) fn entry(&self) -> types::Node {
+    pub(super) fn node_entry(&self) -> types::Node {
         let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
         local::node_entry(self.node_id, self.node.clone(), lan, wan, &self.meta)
     }
@@ -220,11 +226,11 @@ pub(crate) fn raft_directory(data_dir: &Path) -> PathBuf {
 fn host_name() -> Result<NodeName, Problem> {
     let advice = "name the node with -node";
     let name = nix::unistd::gethostname().map_err(|error| {
-        Problem::about("node_name", format!("no host name ({error}): {advice}"))
+        Problem::for_key("node_name", format!("no host name ({error}): {advice}"))
     })?;
     let name = name.to_string_lossy().into_owned();
     name.parse().map_err(|error| {
-        Problem::about(
+        Problem::for_key(
             "node_name",
             format!("the host name {name:?} is not a valid node name ({error}): {advice}"),
         )

@@ -22,7 +22,7 @@ pub(super) struct Interface {
     /// The interface flags reported by the kernel.
     pub(super) flags: InterfaceFlags,
     /// Whether the default route uses this interface.
-    pub(super) default: bool,
+    pub(super) has_default_route: bool,
 }
 
 /// Returns all addresses of this machine in the system's order, or none if they cannot be listed.
@@ -39,9 +39,9 @@ pub(super) fn all() -> Vec<Interface> {
         .filter_map(|found| {
             Some(Interface {
                 address: address_of(found.address?)?,
-                prefix: found.netmask.and_then(address_of).map_or(0, ones),
+                prefix: found.netmask.and_then(address_of).map_or(0, prefix_length),
                 flags: found.flags,
-                default: default.as_deref() == Some(&*found.interface_name),
+                has_default_route: default.as_deref() == Some(&*found.interface_name),
                 name: found.interface_name,
             })
         })
@@ -60,7 +60,7 @@ pub(super) fn networks() -> Vec<types::Network> {
 }
 
 /// Counts the bits set in a netmask.
-fn ones(mask: IpAddr) -> u8 {
+fn prefix_length(mask: IpAddr) -> u8 {
     let ones = match mask {
         IpAddr::V4(mask) => mask.to_bits().count_ones(),
         IpAddr::V6(mask) => mask.to_bits().count_ones(),
@@ -80,18 +80,18 @@ fn default_interface() -> Option<String> {
 
 impl Interface {
     /// Returns whether `flag` is set.
-    pub(super) fn has(&self, flag: InterfaceFlags) -> bool {
+    pub(super) fn has_flag(&self, flag: InterfaceFlags) -> bool {
         self.flags.contains(flag)
     }
 
     /// Returns whether the address is special-purpose (RFC 6890), which mostly means private.
     pub(super) fn is_private(&self) -> bool {
-        self.is_in(&SPECIAL)
+        self.is_in(&SPECIAL_PURPOSE)
     }
 
     /// Returns whether routers forward traffic from this address (RFC 6890 §2.2).
     pub(super) fn is_forwardable(&self) -> bool {
-        !self.is_in(&NOT_FORWARDED)
+        !self.is_in(&NOT_FORWARDABLE)
     }
 
     /// Returns whether the address is in one of `networks`, which must be one of this module's
@@ -115,7 +115,7 @@ impl Interface {
 
     /// Orders the interface of the default route first.
     pub(super) fn compare_default(&self, other: &Self) -> Ordering {
-        other.default.cmp(&self.default)
+        other.has_default_route.cmp(&self.has_default_route)
     }
 
     /// Returns the network that contains the address.
@@ -132,7 +132,7 @@ pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
 }
 
 /// Returns the networks that an RFC reserves, or `None` for an unknown RFC.
-pub(super) fn networks_of(number: u32) -> Option<&'static [&'static str]> {
+pub(super) fn rfc_networks(number: u32) -> Option<&'static [&'static str]> {
     Some(match number {
         919 => &["255.255.255.255/32"],
         1112 => &["224.0.0.0/4"],
@@ -148,13 +148,13 @@ pub(super) fn networks_of(number: u32) -> Option<&'static [&'static str]> {
             "198.18.0.0/15",
         ],
         6598 => &["100.64.0.0/10"],
-        6890 => &SPECIAL,
+        6890 => &SPECIAL_PURPOSE,
         _ => return None,
     })
 }
 
 /// Special-purpose networks (RFC 6890 §2.2.2 and §2.2.3).
-const SPECIAL: [&str; 27] = [
+const SPECIAL_PURPOSE: [&str; 27] = [
     "0.0.0.0/8",
     "10.0.0.0/8",
     "100.64.0.0/10",
@@ -185,7 +185,7 @@ const SPECIAL: [&str; 27] = [
 ];
 
 /// The special-purpose networks that are not marked "Forwardable".
-const NOT_FORWARDED: [&str; 15] = [
+const NOT_FORWARDABLE: [&str; 15] = [
     "0.0.0.0/8",
     "127.0.0.0/8",
     "169.254.0.0/16",
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_contain_what_shares_their_prefix() {
+    fn network_contains_addresses_with_its_prefix() {
         let contains = |network: &str, address: &str| {
             parse_network(network)
                 .unwrap()
@@ -225,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_hold_networks() {
+    fn tables_contain_valid_networks() {
         let known = [919, 1112, 1122, 1918, 3927, 4193, 4291, 5735, 6598, 6890];
-        let tables = known.iter().filter_map(|number| networks_of(*number));
-        for text in tables.flatten().chain(&NOT_FORWARDED) {
+        let tables = known.iter().filter_map(|number| rfc_networks(*number));
+        for text in tables.flatten().chain(&NOT_FORWARDABLE) {
             assert!(parse_network(text).is_ok(), "{text}");
         }
-        assert_eq!(networks_of(1), None);
+        assert_eq!(rfc_networks(1), None);
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
             .iter()
             .find(|found| found.address == loopback)
             .unwrap();
-        assert!(own.has(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
+        assert!(own.has_flag(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
         assert!(!own.is_forwardable());
         assert_eq!(
             (own.prefix, own.network().to_string()),

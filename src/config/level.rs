@@ -21,7 +21,7 @@ pub enum Level {
 }
 
 from_field! {
-    Level => |field| field.filled()?.parse("a log level as a string", str::parse),
+    Level => |field| field.non_empty()?.parse("a log level as a string", str::parse),
 }
 
 /// A string is not a valid log level.

@@ -6,16 +6,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use herald_base::document::{Node, Place, Problem, Value};
+use herald_base::document::{Node, Problem, SourceLocation, Value};
 
 use super::error::ConfigError;
-use super::{assemble, hcl, later};
+use super::{assemble, hcl, unsupported};
 
 /// Maximum size of a configuration file, in bytes.
-const FILE_OCTETS_MAX: u64 = 4 * 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The defaults of `-dev`, which files and flags override.
-const DEVELOPMENT: &str = r#"{
+const DEV_DEFAULTS: &str = r#"{
     "bind_addr": "127.0.0.1", "log_level": "DEBUG", "server": true, "ui": true,
     "gossip_lan": {"gossip_interval": "100ms", "probe_interval": "100ms",
         "probe_timeout": "100ms", "suspicion_mult": 3},
@@ -68,9 +68,9 @@ impl FromStr for Format {
 
 impl Format {
     /// Infers the format from a file's extension.
-    fn of(path: &Path) -> Option<Self> {
-        let end = path.extension()?.to_str()?;
-        end.parse().ok()
+    fn from_extension(path: &Path) -> Option<Self> {
+        let extension = path.extension()?.to_str()?;
+        extension.parse().ok()
     }
 
     fn parse(self, source: &str, text: &str) -> Result<Node, Problem> {
@@ -109,12 +109,12 @@ pub enum SettingValue {
 
 /// Merges all sources named by `flags` into one tree. Also returns warnings about the files.
 pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> {
-    let mut whole = Node {
-        place: Place::default(),
+    let mut merged = Node {
+        location: SourceLocation::default(),
         value: Value::Object(Vec::new()),
     };
     if flags.development {
-        whole = whole.merge(Node::parse("flag -dev", DEVELOPMENT)?);
+        merged = merged.merge(Node::parse("flag -dev", DEV_DEFAULTS)?);
     }
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
     let files = find_files(&flags.files, flags.format)?
@@ -128,22 +128,22 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         let node = node?;
         // Validate each file on its own, so that an error counts even if a later file or flag
         // overrides it.
-        if let Err(mistakes) = assemble::read(&node) {
-            problems.extend(mistakes);
+        if let Err(errors) = assemble::read(&node) {
+            problems.extend(errors);
         }
-        whole = whole.merge(prepare(node, &mut warnings));
+        merged = merged.merge(prepare(node, &mut warnings));
     }
     if !problems.is_empty() {
         return Err(ConfigError::Values(problems));
     }
     for setting in &flags.settings {
-        whole = whole.merge(setting.node());
+        merged = merged.merge(setting.to_node());
     }
     for fragment in &flags.fragments {
         let node = hcl::parse("flag -hcl", fragment)?;
-        whole = whole.merge(prepare(node, &mut warnings));
+        merged = merged.merge(prepare(node, &mut warnings));
     }
-    Ok((whole, warnings))
+    Ok((merged, warnings))
 }
 
 /// Settings that define what an agent registers and watches. They often live in separate files.
@@ -151,7 +151,7 @@ const DEFINITION_KEYS: [&str; 5] = ["service", "services", "check", "checks", "w
 
 /// Fills in settings that an agent would get from other files or flags, so that `tree` can be
 /// validated alone.
-pub(super) fn complete(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
+pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
     }
@@ -160,33 +160,33 @@ pub(super) fn complete(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, 
             .iter()
             .any(|it| it.eq_ignore_ascii_case(key))
     };
-    let rest = if tree.entries().iter().all(|it| is_definition(&it.key)) {
+    let defaults = if tree.entries().iter().all(|it| is_definition(&it.key)) {
         // Definitions alone say nothing about the agent, so this machine's addresses must not
         // matter.
         r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
     } else {
         let message = "is not set: the agent needs it from another file or from -data-dir";
-        warnings.push(Problem::about("data_dir", message));
+        warnings.push(Problem::for_key("data_dir", message));
         r#"{"data_dir": "/nonexistent"}"#
     };
-    Ok(Node::parse("assumed defaults", rest)?.merge(tree))
+    Ok(Node::parse("assumed defaults", defaults)?.merge(tree))
 }
 
 /// Normalises a file for merging, and appends its warnings to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
-    warnings.extend(node.repetitions());
-    warnings.extend(later::without_effect(&node));
-    node.respell("ui_config", "enabled", "ui");
-    node.respell("ui_config", "content_path", "ui_content_path");
+    warnings.extend(node.duplicate_key_warnings());
+    warnings.extend(unsupported::ignored_warnings(&node));
+    node.rename_to_alias("ui_config", "enabled", "ui");
+    node.rename_to_alias("ui_config", "content_path", "ui_content_path");
     node
 }
 
 impl Setting {
     /// Builds the tree of an equivalent configuration file.
-    fn node(&self) -> Node {
-        let place = Place::new(format!("flag -{}", self.flag), None);
+    fn to_node(&self) -> Node {
+        let place = SourceLocation::new(format!("flag -{}", self.flag), None);
         let node = |value| Node {
-            place: place.clone(),
+            location: place.clone(),
             value,
         };
         let leaf = match self.value.clone() {
@@ -194,9 +194,9 @@ impl Setting {
             SettingValue::Number(number) => node(Value::Number(number.into())),
             SettingValue::Boolean(value) => node(Value::Boolean(value)),
             SettingValue::Item(text) => node(Value::List(vec![node(Value::Text(text))])),
-            SettingValue::Pair(key, text) => node(Value::Text(text)).below(&key),
+            SettingValue::Pair(key, text) => node(Value::Text(text)).nest_under(&key),
         };
-        self.key.rsplit('.').fold(leaf, Node::below)
+        self.key.rsplit('.').fold(leaf, Node::nest_under)
     }
 }
 
@@ -214,7 +214,7 @@ fn find_files(
         };
         if !fs::metadata(path).map_err(cannot_read)?.is_dir() {
             let path = path.clone();
-            match format.or_else(|| Format::of(&path)) {
+            match format.or_else(|| Format::from_extension(&path)) {
                 Some(format) => files.push((path, format)),
                 None => return Err(ConfigError::Extension { path }),
             }
@@ -223,7 +223,7 @@ fn find_files(
         let mut found = Vec::new();
         for entry in fs::read_dir(path).map_err(cannot_read)? {
             let path = entry.map_err(cannot_read)?.path();
-            let Some(format) = format.or_else(|| Format::of(&path)) else {
+            let Some(format) = format.or_else(|| Format::from_extension(&path)) else {
                 continue;
             };
             // A dangling link or an inaccessible file is an error. Skipping it would silently
@@ -262,7 +262,7 @@ pub struct ServiceFile {
 pub fn read_services(path: &Path) -> Result<ServiceFile, ConfigError> {
     let node = read_service_file(path)?;
     assemble::read(&node).map_err(ConfigError::Values)?;
-    Ok(ServiceFile::of(node))
+    Ok(ServiceFile::from_node(node))
 }
 
 /// Reads a file of services to deregister. Each service needs only an ID or a name.
@@ -270,46 +270,46 @@ pub fn read_services(path: &Path) -> Result<ServiceFile, ConfigError> {
 /// # Errors
 /// The file cannot be read or parsed, or contains other settings.
 pub fn read_services_to_remove(path: &Path) -> Result<ServiceFile, ConfigError> {
-    read_service_file(path).map(ServiceFile::of)
+    read_service_file(path).map(ServiceFile::from_node)
 }
 
 fn read_service_file(path: &Path) -> Result<Node, ConfigError> {
-    let node = read(path, Format::of(path).unwrap_or(Format::Json))?;
+    let node = read(path, Format::from_extension(path).unwrap_or(Format::Json))?;
 
     let is_known = |key: &str| {
         SERVICE_KEYS
             .iter()
             .any(|known| known.eq_ignore_ascii_case(key))
     };
-    let foreign = node.entries().iter().find(|entry| !is_known(&entry.key));
-    match foreign {
+    let unexpected = node.entries().iter().find(|entry| !is_known(&entry.key));
+    match unexpected {
         Some(entry) => {
             let message = format!(
                 "invalid config key {}, expected service or services",
                 entry.key
             );
-            Err(Problem::at(entry.place.clone(), message).into())
+            Err(Problem::at(entry.location.clone(), message).into())
         }
         None => Ok(node),
     }
 }
 
 impl ServiceFile {
-    fn of(node: Node) -> Self {
-        let warnings = node.repetitions();
+    fn from_node(node: Node) -> Self {
+        let warnings = node.duplicate_key_warnings();
         let entries = match node.value {
             Value::Object(entries) => entries,
             _ => Vec::new(),
         };
-        let several = entries.into_iter().flat_map(|entry| {
+        let nodes = entries.into_iter().flat_map(|entry| {
             let mut node = entry.node;
-            node.make_list();
+            node.wrap_in_list();
             match node.value {
                 Value::List(items) => items,
                 _ => vec![node],
             }
         });
-        let given = several.filter(|node| !matches!(node.value, Value::Null));
+        let given = nodes.filter(|node| !matches!(node.value, Value::Null));
         Self {
             services: given.map(|node| node.to_json()).collect(),
             warnings,
@@ -322,12 +322,12 @@ fn read(path: &Path, format: Format) -> Result<Node, ConfigError> {
         path: path.to_owned(),
         source,
     };
-    let octets = fs::metadata(path).map_err(cannot_read)?.len();
-    if octets > FILE_OCTETS_MAX {
+    let bytes = fs::metadata(path).map_err(cannot_read)?.len();
+    if bytes > MAX_FILE_BYTES {
         return Err(ConfigError::Size {
             path: path.to_owned(),
-            octets,
-            max: FILE_OCTETS_MAX,
+            bytes,
+            max: MAX_FILE_BYTES,
         });
     }
     let text = fs::read_to_string(path).map_err(cannot_read)?;

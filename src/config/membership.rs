@@ -10,13 +10,13 @@ use herald_base::document::Field;
 use herald_base::document::keys;
 use herald_base::document::keys::Keys;
 use herald_gossip::keyring::Key as GossipKey;
-use herald_gossip::pool::Target;
+use herald_gossip::pool::JoinTarget;
 use herald_gossip::{serf, swim};
 use herald_types::Network;
 
 use super::addresses::targets;
-use super::error::without_number;
-use super::identity::{Host, Identity};
+use super::error::describe_io_error;
+use super::identity::{HostSettings, Identity};
 
 keys! {
     /// Settings of an agent's gossip pools.
@@ -41,7 +41,7 @@ keys! {
         /// Rejoins previously known members at startup, even if this agent left the cluster.
         rejoin_after_leave: bool => key("rejoin_after_leave").shown("RejoinAfterLeave"),
     }
-    pub(super) fn new(host: &Host, identity: &Identity);
+    pub(super) fn new(host: &HostSettings, identity: &Identity);
 }
 
 keys! {
@@ -50,26 +50,26 @@ keys! {
     pub struct Pool {
         /// The listen address. Port 0 picks a free port.
         bind: SocketAddr = SocketAddr::new(bind.unwrap_or(host.bind), advertise.port())
-            => derived().shown_as("SerfBindAddr*", url),
+            => derived().shown_as("SerfBindAddr*", as_tcp_url),
         /// The advertised address. Port 0 means the port that was bound.
-        advertise: SocketAddr = advertise => derived().shown_as("SerfAdvertiseAddr*", url),
+        advertise: SocketAddr = advertise => derived().shown_as("SerfAdvertiseAddr*", as_tcp_url),
         /// SWIM timing.
-        swim: swim::Config => part(),
+        swim: swim::SwimConfig => nested(),
         /// Serf timing.
-        serf: serf::Config => part(),
+        serf: serf::SerfConfig => nested(),
         /// Networks whose agents may be members of the pool. Default: all.
         allowed: Vec<Network>
             => key::<Vec<_>>("serf_lan_allowed_cidrs|serf_wan_allowed_cidrs")
-                .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(text).collect()),
+                .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(as_string).collect()),
         /// The keyring file. `None` without `data_dir` or with `disable_keyring_file`.
         keyring_file: Option<PathBuf> = file(host, stem, "keyring")
             .filter(|_| !host.disable_keyring_file),
         /// The file that persists the member list across restarts. `None` without `data_dir`.
         snapshot: Option<PathBuf> = file(host, stem, "snapshot"),
         /// The agents to join.
-        join: Join => part(),
+        join: Join => nested(),
     }
-    fn new(host: &Host, bind: Option<IpAddr>, advertise: SocketAddr, stem: &str);
+    fn new(host: &HostSettings, bind: Option<IpAddr>, advertise: SocketAddr, stem: &str);
 }
 
 keys! {
@@ -77,30 +77,30 @@ keys! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Join {
         /// Agents to join at startup. Startup fails if none of them responds.
-        start: Vec<Target>
+        start: Vec<JoinTarget>
             => key_with("start_join|start_join_wan", targets).shown("StartJoinAddrs*"),
         /// Agents to join in the background. The agent retries until one responds.
-        retry: Vec<Target> => key_with("retry_join|retry_join_wan", targets).shown("RetryJoin*"),
+        retry: Vec<JoinTarget> => key_with("retry_join|retry_join_wan", targets).shown("RetryJoin*"),
         /// Time between join attempts.
         interval: Duration = Duration::from_secs(30)
-            => span("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
-                .shown_as("RetryJoinInterval*", time),
+            => duration_within("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
+                .shown_as("RetryJoinInterval*", as_go_duration),
         /// Number of failed join attempts after which the agent exits; 0 means unlimited.
-        attempts_max: u32
+        max_attempts: u32
             => integer("retry_max|retry_max_wan", 0..=u32::MAX.into())
                 .shown("RetryJoinMaxAttempts*"),
     }
 }
 
 impl Pool {
-    fn lan(host: &Host, identity: &Identity) -> Self {
+    fn lan(host: &HostSettings, identity: &Identity) -> Self {
         Self::new(host, host.lan_bind, identity.serf_lan, "local")
     }
 
-    fn wan(host: &Host, identity: &Identity) -> Option<Self> {
+    fn wan(host: &HostSettings, identity: &Identity) -> Option<Self> {
         let advertise = identity.serf_wan.filter(|_| identity.server)?;
         Some(Self {
-            swim: swim::Config::wan(),
+            swim: swim::SwimConfig::wan(),
             ..Self::new(host, host.wan_bind, advertise, "remote")
         })
     }
@@ -108,7 +108,7 @@ impl Pool {
 
 /// Declares the settings of the pool `name`, which replaces `*` in their displayed names.
 fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
-    let mut key = keys::part::<T>();
+    let mut key = keys::nested::<T>();
     key.reader = Box::new(move |source| {
         source.is_wan = name == "WAN";
         T::read(source)
@@ -124,19 +124,19 @@ fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
 }
 
 /// Returns the path of a pool's file, in the same location as Consul.
-fn file(host: &Host, stem: &str, kind: &str) -> Option<PathBuf> {
+fn file(host: &HostSettings, stem: &str, kind: &str) -> Option<PathBuf> {
     Some(host.data_dir.as_ref()?.join(format!("serf/{stem}.{kind}")))
 }
 
 fn gossip_key(field: &mut Field<'_>) -> Option<GossipKey> {
     field
-        .filled()?
+        .non_empty()?
         .parse("a key as a string of base64", read_key)
 }
 
 /// Parses a gossip key, or reads it from a file for `@path`.
 fn read_key(text: &str) -> Result<GossipKey, String> {
-    let key = key_text(text)?.parse::<GossipKey>();
+    let key = resolve_key_argument(text)?.parse::<GossipKey>();
     key.map_err(|error| error.to_string())
 }
 
@@ -144,25 +144,25 @@ fn read_key(text: &str) -> Result<GossipKey, String> {
 ///
 /// # Errors
 /// The file cannot be read, or is empty.
-pub(crate) fn key_text(text: &str) -> Result<String, String> {
+pub(crate) fn resolve_key_argument(text: &str) -> Result<String, String> {
     let Some(path) = text.strip_prefix('@') else {
         return Ok(text.to_owned());
     };
     let reason = match read_key_file(path) {
         Ok(key) if key.is_empty() => "the file is empty".to_owned(),
         Ok(key) => return Ok(key),
-        Err(error) => without_number(&error),
+        Err(error) => describe_io_error(&error),
     };
     Err(format!("cannot read the key in {path}: {reason}"))
 }
 
 /// Maximum number of bytes read from a key file.
-const KEY_FILE_OCTETS_MAX: u64 = 4_096;
+const MAX_KEY_FILE_BYTES: u64 = 4_096;
 
 /// Reads a key file and trims surrounding whitespace.
 fn read_key_file(path: &str) -> io::Result<String> {
     let mut text = String::new();
-    let mut file = File::open(path)?.take(KEY_FILE_OCTETS_MAX);
+    let mut file = File::open(path)?.take(MAX_KEY_FILE_BYTES);
     file.read_to_string(&mut text)?;
     Ok(text.trim().to_owned())
 }

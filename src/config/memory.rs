@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Returns the available memory in bytes, or `None` if it cannot be determined.
-pub(super) fn octets() -> Option<u64> {
+pub(super) fn available_bytes() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-    let machine = total(&read(Path::new("/proc/meminfo")));
+    let machine = parse_mem_total(&read(Path::new("/proc/meminfo")));
     let files = limit_files(&read(Path::new("/proc/self/cgroup")));
     // A cgroup without a limit reports "max", or a number larger than physical memory.
     let groups = files
@@ -16,7 +16,7 @@ pub(super) fn octets() -> Option<u64> {
 }
 
 /// Parses `MemTotal`, which is in KiB, and returns it in bytes.
-fn total(meminfo: &str) -> Option<u64> {
+fn parse_mem_total(meminfo: &str) -> Option<u64> {
     let mut lines = meminfo.lines();
     let value = lines.find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kibibytes: u64 = value.split_whitespace().next()?.parse().ok()?;
@@ -37,8 +37,8 @@ fn limit_files(groups: &str) -> Vec<PathBuf> {
             return None;
         };
         let group = Path::new(group.trim_start_matches('/'));
-        let above = group.ancestors();
-        Some(above.map(move |group| Path::new(root).join(group).join(file)))
+        let ancestors = group.ancestors();
+        Some(ancestors.map(move |group| Path::new(root).join(group).join(file)))
     });
     files.flatten().collect()
 }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_of_all_groups_above_count() {
+    fn limit_files_include_ancestor_cgroups() {
         let files = |groups: &str| -> Vec<String> {
             let files = limit_files(groups).into_iter();
             files.map(|file| file.display().to_string()).collect()
@@ -72,9 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_the_machine_is_in_octets() {
+    fn mem_total_is_converted_to_bytes() {
         let text = "MemFree: 1 kB\nMemTotal:       16000 kB\n";
-        assert_eq!(total(text), Some(16_000 * 1_024));
-        assert_eq!(total(""), None);
+        assert_eq!(parse_mem_total(text), Some(16_000 * 1_024));
+        assert_eq!(parse_mem_total(""), None);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Each component declares its own settings (`document::keys`), and [`Config`] lists the
 //! components. `load` merges files and flags. Consul's settings keep their names, defaults and
-//! meaning; `later` rejects by name those for features that herald does not support.
+//! meaning; `unsupported` rejects by name those for features that herald does not support.
 //!
 //! **Invariant**: a [`Config`] exists only if all its values are valid, so nothing later in the
 //! program needs to validate them again.
@@ -15,23 +15,23 @@ mod error;
 mod hcl;
 mod identity;
 mod interfaces;
-mod later;
 mod level;
 mod load;
 mod membership;
 mod memory;
 mod node_id;
 mod recursors;
+mod restart_keys;
 mod template;
+mod unsupported;
 mod warnings;
-mod written;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use herald_api as api;
-use herald_base::activation::Sockets;
+use herald_base::activation::InheritedSockets;
 use herald_base::document::keys;
 use herald_base::document::keys::Keys as _;
 use herald_base::log::FileConfig;
@@ -48,8 +48,8 @@ use crate::watch;
 
 pub use error::ConfigError;
 pub use herald_base::document::Problem;
-pub(crate) use herald_base::document::nearest;
-use identity::Host;
+pub(crate) use herald_base::document::closest_match;
+use identity::HostSettings;
 pub use identity::Identity;
 pub(crate) use identity::raft_directory;
 pub use level::{Level, LevelError};
@@ -57,87 +57,87 @@ pub use load::{
     Flags, Format, FormatError, ServiceFile, Setting, SettingValue, read_services,
     read_services_to_remove,
 };
-pub(crate) use membership::key_text;
+pub(crate) use membership::resolve_key_argument;
 pub use membership::{Gossip, Join, Pool};
 pub use node_id::NodeIdFileError;
-pub use written::KeyValues;
+pub use restart_keys::RestartKeys;
 
 keys! {
     /// The validated configuration of an agent.
     #[derive(Clone, Debug)]
     pub struct Config {
         /// The identity of the agent.
-        identity: Identity = identity.clone() => part(),
+        identity: Identity = identity.clone() => nested(),
         /// Logging settings.
-        log: Log => part(),
+        log: Log => nested(),
         /// Metric naming and filtering.
-        metrics: metrics::Naming => part(),
+        metrics: metrics::Naming => nested(),
         /// File that holds the process ID while the agent runs.
         pid_file: Option<PathBuf> => key("pid_file"),
         /// Which signals make the agent leave the cluster instead of just stopping.
-        leave: Leave = Leave::new(identity.server) => part(),
+        leave: Leave = Leave::new(identity.server) => nested(),
         /// The agent's gossip pools.
-        gossip: Gossip = Gossip::new(host, identity) => part(),
+        gossip: Gossip = Gossip::new(host, identity) => nested(),
         /// The RPC server. `None` on a client agent.
-        rpc: Option<RpcConfig> = host.rpc(identity) => part(),
+        rpc: Option<RpcConfig> = host.rpc(identity) => nested(),
         /// The connection pool for RPCs to servers.
-        calls: herald_rpc::PoolConfig,
+        rpc_pool: herald_rpc::PoolConfig,
         /// TLS certificates for RPC, and which peers must present one. Default: no TLS.
-        tls: TlsConfig => part(),
+        tls: TlsConfig => nested(),
         /// Raft settings of a server.
-        raft: herald_raft::Config = identity.raft() => part(),
+        raft: herald_raft::Config = identity.raft() => nested(),
         /// The rules by which the leader manages voters.
-        autopilot: leader::Autopilot => part(),
+        autopilot: leader::Autopilot => nested(),
         /// Reads and writes of the replicated state.
         api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)
-            => part(),
+            => nested(),
         /// Maximum memory for a server's catalog, in bytes. A full catalog rejects writes that
         /// would grow it; 0 means unlimited. Default: a quarter of the memory available to the
         /// process.
-        catalog_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
+        max_catalog_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
             => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
         /// Maximum memory for a server's KV store, in bytes. A full store rejects writes that would
         /// grow it; 0 means unlimited. Default: a quarter of the memory available to the process.
-        kv_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
+        max_kv_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
             => integer("limits.kv_octets_max", 0..=i64::MAX).reloads(),
         /// Maximum memory for a server's sessions, in bytes; each takes about 750. At the limit,
         /// new sessions are rejected; 0 means unlimited.
-        session_octets_max: u64 = 134_217_728
+        max_session_bytes: u64 = 134_217_728
             => integer("limits.session_octets_max", 0..=i64::MAX).reloads(),
         /// Services and checks of this node.
         local: local::Config
-            = local::Config::new(identity.entry(), identity.server, identity.state_dir()) => part(),
+            = local::Config::new(identity.node_entry(), identity.server, identity.state_dir()) => nested(),
         /// Services and checks that the agent registers. Each setting takes one definition or a
         /// list of them. Default: none.
         definitions: local::FileDefinitions => local::FileDefinitions::key().reloads(),
         /// Watches that the agent runs: one definition or a list of them. Default: none.
-        watches: Vec<watch::Definition> => key_with("watches", watch::Definition::read_all).reloads(),
+        watches: Vec<watch::WatchDefinition> => key_with("watches", watch::WatchDefinition::read_all).reloads(),
         /// Prevents the agent from running `herald exec` commands. With `false`, anyone who can
         /// write KV entries and fire events can run any program as the agent's user.
         disable_remote_exec: bool = true => key("disable_remote_exec").shown("DisableRemoteExec"),
         /// This node's own entry in the catalog.
-        leader: leader::Config = leader::Config {
-            node: identity.entry(),
+        leader: leader::ReconcilerConfig = leader::ReconcilerConfig {
+            node: identity.node_entry(),
             datacenter: identity.datacenter.clone(),
             interval: Duration::from_secs(60),
         },
         /// Options that determine the content of DNS answers.
-        answers: dns::Options
-            = dns::Options::new(identity.datacenter.clone(), identity.node.clone()) => part(),
+        dns_options: dns::Options
+            = dns::Options::new(identity.datacenter.clone(), identity.node.clone()) => nested(),
         /// Directory of zone files that DNS serves as static zones.
         zones_dir: Option<PathBuf> => key("zones_dir"),
         /// DNS listener settings. `None` if DNS is disabled.
-        dns: Option<dns::Config> = host.dns(identity) => part(),
+        dns: Option<dns::Config> = host.dns(identity) => nested(),
         /// HTTP server settings, with no listen address if HTTP is disabled.
-        http: http::Config = host.http(identity) => part(),
+        http: http::Config = host.http(identity) => nested(),
         /// The flags this configuration was loaded from, retained for reloads.
         flags: Flags,
         /// The values as configured, for detecting changes that need a restart.
-        written: KeyValues,
+        restart_keys: RestartKeys,
         /// Warnings about settings that were accepted but that an operator should know about.
         warnings: Vec<String> => derived().reloads(),
     }
-    fn new(host: &Host, identity: &Identity);
+    fn new(host: &HostSettings, identity: &Identity);
 }
 
 keys! {
@@ -145,7 +145,7 @@ keys! {
     #[derive(Clone, Debug)]
     pub struct Log {
         /// Minimum log level: `trace`, `debug`, `info`, `warn` or `error`.
-        level: Level = Level::Info => key("log_level").reloads().shown_as("LogLevel", text),
+        level: Level = Level::Info => key("log_level").reloads().shown_as("LogLevel", as_string),
         /// Writes the log as one JSON object per line.
         json: bool => key("log_json"),
         /// Log files, written in addition to standard output.
@@ -175,7 +175,7 @@ keys! {
             => key_with("skip_leave_on_interrupt", |skip| Some(!skip.get::<bool>()?)),
         /// Maximum time that a leaving server waits for the other servers to take over.
         drain: Duration = Duration::from_secs(5)
-            => key("performance.leave_drain_time").shown_as("LeaveDrainTime", time),
+            => key("performance.leave_drain_time").shown_as("LeaveDrainTime", as_go_duration),
     }
     fn new(server: bool);
 }
@@ -197,7 +197,7 @@ impl Config {
     /// As [`Config::load`], except that `data_dir` may be missing.
     pub fn load_partial(flags: &Flags) -> Result<Self, ConfigError> {
         let (tree, mut warnings) = load::merge(flags)?;
-        let tree = load::complete(tree, &mut warnings)?;
+        let tree = load::fill_missing(tree, &mut warnings)?;
         assemble::assemble(&tree, &warnings, flags)
     }
 
@@ -208,18 +208,18 @@ impl Config {
         let mut next = self.clone();
         next.reload(new);
         // The node entry embeds the node metadata, which is reloadable.
-        next.local.node = next.identity.entry();
+        next.local.node = next.identity.node_entry();
         next
     }
 
     /// Returns the configuration as JSON under Consul's names, without secrets.
-    pub fn shown(&self) -> serde_json::Value {
+    pub fn to_debug_json(&self) -> serde_json::Value {
         // These derive from several settings. All other fields are declared next to their setting.
-        let mut shown = serde_json::json!({
+        let mut json = serde_json::json!({
             // Nomad reads these two to find out whether there is a service mesh.
             "ConnectEnabled": false,
             "GRPCPort": -1,
-            "DNSAddrs": self.dns_addresses().iter().map(keys::url).collect::<Vec<_>>(),
+            "DNSAddrs": self.dns_addresses().iter().map(keys::as_tcp_url).collect::<Vec<_>>(),
             "DNSPort": self.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
             "VerifyIncomingRPC": self.tls.verify_incoming,
             "VerifyOutgoing": self.tls.verifies_servers(),
@@ -227,20 +227,21 @@ impl Config {
         });
         if let Some(rpc) = &self.rpc {
             let advertised = self.identity.server_address;
-            shown["RPCAdvertiseAddr"] = keys::url(&advertised);
-            shown["RPCBindAddr"] = keys::url(&SocketAddr::new(rpc.bind.ip(), advertised.port()));
+            json["RPCAdvertiseAddr"] = keys::as_tcp_url(&advertised);
+            json["RPCBindAddr"] =
+                keys::as_tcp_url(&SocketAddr::new(rpc.bind.ip(), advertised.port()));
         }
-        self.show(&mut shown);
-        shown
+        self.show(&mut json);
+        json
     }
 
     /// Hands DNS and HTTP the inherited `sockets` that match their listen addresses, and closes the
     /// rest.
-    pub fn listen_on(&mut self, mut sockets: Sockets) {
+    pub fn adopt_sockets(&mut self, mut sockets: InheritedSockets) {
         let datagrams = self.dns_addresses();
         let listeners = [datagrams.as_slice(), &self.http.listen].concat();
         let workers = self.dns.as_ref().map_or(0, dns::Config::worker_count);
-        sockets.keep(&datagrams, &listeners, workers);
+        sockets.retain_configured(&datagrams, &listeners, workers);
         if let Some(dns) = &mut self.dns {
             dns.sockets = sockets.clone();
         }
@@ -248,8 +249,8 @@ impl Config {
     }
 
     /// Returns the current networks of this machine's interfaces, for
-    /// [`dns::Options::own_networks`].
-    pub fn own_networks() -> Vec<Network> {
+    /// [`dns::Options::local_networks`].
+    pub fn local_networks() -> Vec<Network> {
         interfaces::networks()
     }
 
@@ -277,8 +278,8 @@ impl Config {
         let Some(directory) = directory.filter(|_| self.dns.is_some()) else {
             return Ok(());
         };
-        let mut answers = self.answers.clone();
-        answers.slow_zones = dns::StaticZones::load(directory)?.origins().to_vec();
+        let mut answers = self.dns_options.clone();
+        answers.static_zones = dns::StaticZones::load(directory)?.origins().to_vec();
         dns::Settings::new(answers)?;
         Ok(())
     }

@@ -10,7 +10,7 @@ use herald_types::NodeId;
 use super::error::ConfigError;
 
 /// Returns the path of the node ID file in `data_dir`, the same as in Consul.
-fn file(data_dir: &Path) -> PathBuf {
+fn file_path(data_dir: &Path) -> PathBuf {
     data_dir.join("node-id")
 }
 
@@ -18,8 +18,8 @@ fn file(data_dir: &Path) -> PathBuf {
 ///
 /// # Errors
 /// The file cannot be read or does not contain a valid ID.
-pub(super) fn kept(data_dir: Option<&Path>) -> Result<Option<NodeId>, ConfigError> {
-    let Some(path) = data_dir.map(file) else {
+pub(super) fn load(data_dir: Option<&Path>) -> Result<Option<NodeId>, ConfigError> {
+    let Some(path) = data_dir.map(file_path) else {
         return Ok(None);
     };
     match fs::read_to_string(&path) {
@@ -44,10 +44,10 @@ pub struct NodeIdFileError {
 }
 
 /// Saves the ID for later starts.
-pub(super) fn keep(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
-    let path = file(data_dir);
+pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
+    let path = file_path(data_dir);
     let id = id.to_string();
-    if fs::read_to_string(&path).is_ok_and(|kept| kept.trim() == id) {
+    if fs::read_to_string(&path).is_ok_and(|saved| saved.trim() == id) {
         return Ok(());
     }
     let write = || {

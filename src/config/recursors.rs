@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_of_consul_is_taken() {
+    fn accepts_every_form_that_consul_accepts() {
         for (entry, expected) in [
             ("192.0.2.1 192.0.2.2:54", "192.0.2.1:53 192.0.2.2:54"),
             (

@@ -2,7 +2,7 @@
 //! agents.
 //!
 //! The caller creates a session that deletes its keys, writes the `Job`, and sends an event with the
-//! `Address`. Each agent (`worker`) then writes its `Reply`s. Consul uses the same keys:
+//! `JobLocation`. Each agent (`worker`) then writes its `Reply`s. Consul uses the same keys:
 //!
 //! ```text
 //! _rexec/<session>/job               the job, as JSON
@@ -22,7 +22,7 @@ pub use worker::start;
 /// The location of a job in the KV store, and the payload of its event.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Address {
+pub(crate) struct JobLocation {
     pub(crate) prefix: String,
     pub(crate) session: String,
 }
@@ -54,25 +54,25 @@ pub(crate) enum Reply {
     Exit,
 }
 
-impl Address {
+impl JobLocation {
     /// Returns the prefix of all the job's keys. Empty segments are dropped, as Consul agents do.
-    pub(crate) fn directory(&self) -> String {
+    pub(crate) fn key_prefix(&self) -> String {
         let parts = self.prefix.split('/').chain([self.session.as_str()]);
         let parts = parts.filter(|part| !part.is_empty());
         parts.flat_map(|part| [part, "/"]).collect()
     }
 
     pub(crate) fn job_key(&self) -> String {
-        self.directory() + "job"
+        self.key_prefix() + "job"
     }
 
     pub(crate) fn reply_key(&self, node: &str, reply: Reply) -> String {
-        format!("{}{node}/{reply}", self.directory())
+        format!("{}{node}/{reply}", self.key_prefix())
     }
 
     /// Parses `key` into a node and a reply. Returns `None` for any other key.
-    pub(crate) fn reply_of<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
-        match key.strip_prefix(&self.directory())?.rsplit_once('/')? {
+    pub(crate) fn parse_reply_key<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
+        match key.strip_prefix(&self.key_prefix())?.rsplit_once('/')? {
             (node, "ack") => Some((node, Reply::Ack)),
             (node, "exit") => Some((node, Reply::Exit)),
             (rest, number) => {
@@ -88,8 +88,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_have_the_keys_that_consul_gives_them() {
-        let address = Address {
+    fn reply_keys_match_consul() {
+        let address = JobLocation {
             prefix: "/_rexec/".to_owned(),
             session: "s".to_owned(),
         };
@@ -99,10 +99,10 @@ mod tests {
             (Reply::Exit, "_rexec/s/out/exit"),
         ] {
             assert_eq!(address.reply_key("out", reply), key);
-            assert_eq!(address.reply_of(key), Some(("out", reply)));
+            assert_eq!(address.parse_reply_key(key), Some(("out", reply)));
         }
         for key in [&address.job_key(), "_rexec/t/n/ack", "_rexec/s/n/00001"] {
-            assert_eq!(address.reply_of(key), None, "{key}");
+            assert_eq!(address.parse_reply_key(key), None, "{key}");
         }
     }
 }

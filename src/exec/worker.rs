@@ -17,36 +17,36 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout_at;
 
 use herald_base::clock;
-use herald_base::metrics::{Metrics, figures};
+use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
 use herald_client::http::{HttpClient, RequestError};
 use herald_client::kv::{Condition, KvClient};
-use herald_health::subprocess::{Program, Step, shell};
+use herald_health::subprocess::{ProcessEvent, Subprocess, shell_command};
 use herald_local::events::Events;
 use herald_types::NodeName;
 
-use super::{Address, Job, Reply};
+use super::{Job, JobLocation, Reply};
 
 /// Maximum concurrent jobs. Further ones are not acknowledged.
-const JOBS_MAX: usize = 16;
+const MAX_JOBS: usize = 16;
 /// Maximum bytes of a job's output that are stored, since every server holds them in memory.
-const OUTPUT_OCTETS_MAX: usize = 4 * 1024 * 1024;
+const MAX_OUTPUT_BYTES: usize = 4 * 1024 * 1024;
 /// Buffered output is flushed immediately once it reaches this size.
-const PART_OCTETS: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum chunks per job: 36 hours of heartbeats at the usual rate.
-const PARTS_MAX: u32 = 65_536;
+const MAX_CHUNKS: u32 = 65_536;
 /// Maximum delay before output is flushed, and the minimum heartbeat interval.
-const DELAY: Duration = Duration::from_millis(200);
+const FLUSH_DELAY: Duration = Duration::from_millis(200);
 /// Maximum heartbeat interval.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The exit code of a program that failed to start.
 const NOT_STARTED: i32 = 255;
 /// The exit code of a program killed by a signal.
 const SIGNALLED: i32 = -1;
 
-figures! {
+metrics! {
     /// Metrics of `herald exec` jobs.
-    struct Counts {
+    struct ExecMetrics {
         jobs: Counter[outcome] = "exec_jobs", "Remote execution jobs, by outcome";
     }
 }
@@ -59,11 +59,11 @@ enum JobError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("its caller has gone")]
-    Gone,
+    CallerGone,
     #[error("this node has started it before")]
-    Repeated,
-    #[error("it has not ended within {PARTS_MAX} parts of output")]
-    Endless,
+    AlreadyStarted,
+    #[error("it has not ended within {MAX_CHUNKS} parts of output")]
+    TooManyChunks,
     #[error("{0}")]
     Program(String),
 }
@@ -78,16 +78,16 @@ pub fn start(
 ) {
     let worker = Arc::new(Worker {
         node: node.clone(),
-        keys: KvClient::new(client.clone(), Vec::new()),
-        counts: Counts::new(metrics),
-        places: Semaphore::new(JOBS_MAX),
+        kv: KvClient::new(client.clone(), Vec::new()),
+        metrics: ExecMetrics::new(metrics),
+        permits: Semaphore::new(MAX_JOBS),
     });
     let (mut executions, jobs) = (events.executions(), tasks.clone());
     tasks.spawn(async move {
         loop {
             let worker = Arc::clone(&worker);
             match executions.recv().await {
-                Ok(event) => jobs.spawn(async move { worker.take(&event.payload).await }),
+                Ok(event) => jobs.spawn(async move { worker.handle_event(&event.payload).await }),
                 Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "jobs came too fast"),
                 Err(RecvError::Closed) => return,
             }
@@ -97,19 +97,19 @@ pub fn start(
 
 struct Worker {
     node: NodeName,
-    keys: KvClient,
-    counts: Counts,
-    places: Semaphore,
+    kv: KvClient,
+    metrics: ExecMetrics,
+    permits: Semaphore,
 }
 
 impl Worker {
     /// Runs the job that an event payload names, and logs the outcome.
-    async fn take(&self, payload: &[u8]) {
-        let Ok(_place) = self.places.try_acquire() else {
+    async fn handle_event(&self, payload: &[u8]) {
+        let Ok(_permit) = self.permits.try_acquire() else {
             tracing::warn!(
-                "a remote command is refused: {JOBS_MAX} are running, which is the limit"
+                "a remote command is refused: {MAX_JOBS} are running, which is the limit"
             );
-            self.counts.jobs.with(["refused"]).inc();
+            self.metrics.jobs.with(["refused"]).inc();
             return;
         };
         let outcome = match self.run(payload).await {
@@ -122,96 +122,104 @@ impl Worker {
                 "abandoned"
             }
         };
-        self.counts.jobs.with([outcome]).inc();
+        self.metrics.jobs.with([outcome]).inc();
     }
 
     async fn run(&self, payload: &[u8]) -> Result<i32, JobError> {
-        let address: Address = serde_json::from_slice(payload)?;
-        let entry = self.keys.get(&address.job_key(), None).await?.content;
-        let job: Job = serde_json::from_slice(&entry.ok_or(JobError::Gone)?.value)?;
-        let ack = address.reply_key(self.node.as_str(), Reply::Ack);
-        if self.keys.get(&ack, None).await?.content.is_some() {
-            return Err(JobError::Repeated);
+        let location: JobLocation = serde_json::from_slice(payload)?;
+        let entry = self.kv.get(&location.job_key(), None).await?.content;
+        let job: Job = serde_json::from_slice(&entry.ok_or(JobError::CallerGone)?.value)?;
+        let ack = location.reply_key(self.node.as_str(), Reply::Ack);
+        if self.kv.get(&ack, None).await?.content.is_some() {
+            return Err(JobError::AlreadyStarted);
         }
-        self.reply(&address, Reply::Ack, &[]).await?;
+        self.reply(&location, Reply::Ack, &[]).await?;
         let code = match launch(&job) {
             Ok((program, _script)) => {
-                let silence = Duration::from_nanos(job.wait).clamp(DELAY, SILENCE_MAX);
-                self.relay(program, &address, silence).await?
+                let heartbeat_interval =
+                    Duration::from_nanos(job.wait).clamp(FLUSH_DELAY, MAX_HEARTBEAT_INTERVAL);
+                self.stream_output(program, &location, heartbeat_interval)
+                    .await?
             }
             Err(reason) => {
                 let line = reason + "\n";
-                self.reply(&address, Reply::Output(0), line.as_bytes())
+                self.reply(&location, Reply::Output(0), line.as_bytes())
                     .await?;
                 NOT_STARTED
             }
         };
-        self.reply(&address, Reply::Exit, code.to_string().as_bytes())
+        self.reply(&location, Reply::Exit, code.to_string().as_bytes())
             .await?;
         Ok(code)
     }
 
     /// Stores the program's output in chunks, with an empty one after each idle
     /// `heartbeat_interval`. Returns the exit code.
-    async fn relay(
+    async fn stream_output(
         &self,
-        mut program: Program,
-        address: &Address,
-        silence: Duration,
+        mut program: Subprocess,
+        location: &JobLocation,
+        heartbeat_interval: Duration,
     ) -> Result<i32, JobError> {
-        let mut room = OUTPUT_OCTETS_MAX;
-        for number in 0..PARTS_MAX {
-            let (mut part, mut code, mut due) = (Vec::new(), None, clock::now() + silence);
+        let mut remaining = MAX_OUTPUT_BYTES;
+        for number in 0..MAX_CHUNKS {
+            let (mut chunk, mut code, mut due) =
+                (Vec::new(), None, clock::now() + heartbeat_interval);
             // Check the clock too: a future that is always ready never times out.
-            while code.is_none() && part.len() < PART_OCTETS && clock::now() < due {
-                let Ok(step) = timeout_at(due, program.step()).await else {
+            while code.is_none() && chunk.len() < CHUNK_BYTES && clock::now() < due {
+                let Ok(event) = timeout_at(due, program.next_event()).await else {
                     break;
                 };
-                match step.map_err(JobError::Program)? {
-                    Step::End(status) => code = Some(status.code().unwrap_or(SIGNALLED)),
-                    Step::Output(_) if room == 0 => {}
-                    Step::Output(octets) => {
-                        part.extend(octets.iter().take(room));
-                        room = room.saturating_sub(octets.len());
-                        if room == 0 {
-                            let note = format!("\n(output ends at {OUTPUT_OCTETS_MAX} bytes)\n");
-                            part.extend(note.as_bytes());
+                match event.map_err(JobError::Program)? {
+                    ProcessEvent::Exited(status) => code = Some(status.code().unwrap_or(SIGNALLED)),
+                    ProcessEvent::Output(_) if remaining == 0 => {}
+                    ProcessEvent::Output(bytes) => {
+                        chunk.extend(bytes.iter().take(remaining));
+                        remaining = remaining.saturating_sub(bytes.len());
+                        if remaining == 0 {
+                            let note = format!("\n(output ends at {MAX_OUTPUT_BYTES} bytes)\n");
+                            chunk.extend(note.as_bytes());
                         }
-                        due = due.min(clock::now() + DELAY);
+                        due = due.min(clock::now() + FLUSH_DELAY);
                     }
                 }
             }
-            if code.is_none() || !part.is_empty() {
-                self.reply(address, Reply::Output(number), &part).await?;
+            if code.is_none() || !chunk.is_empty() {
+                self.reply(location, Reply::Output(number), &chunk).await?;
             }
             if let Some(code) = code {
                 return Ok(code);
             }
         }
-        Err(JobError::Endless)
+        Err(JobError::TooManyChunks)
     }
 
-    async fn reply(&self, address: &Address, reply: Reply, value: &[u8]) -> Result<(), JobError> {
-        let key = address.reply_key(self.node.as_str(), reply);
+    async fn reply(
+        &self,
+        location: &JobLocation,
+        reply: Reply,
+        value: &[u8],
+    ) -> Result<(), JobError> {
+        let key = location.reply_key(self.node.as_str(), reply);
         // Writing with the session's lock fails once the caller's session is gone.
-        let lock = Condition::Acquire(&address.session);
-        let stored = self.keys.put(&key, value, 0, lock).await?;
-        stored.then_some(()).ok_or(JobError::Gone)
+        let lock = Condition::Acquire(&location.session);
+        let stored = self.kv.put(&key, value, 0, lock).await?;
+        stored.then_some(()).ok_or(JobError::CallerGone)
     }
 }
 
 /// Starts a job's program. The returned script file, if any, must be kept until the program exits.
-fn launch(job: &Job) -> Result<(Program, Option<ScriptFile>), String> {
+fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
     let script = job.script.as_deref().map(ScriptFile::write).transpose();
     let script = script.map_err(|error| format!("cannot write the script: {error}"))?;
     let args = match (&script, &job.args) {
         // A shell also runs a file without `#!`.
-        (Some(file), _) => [shell("\"$0\""), vec![file.0.display().to_string()]].concat(),
+        (Some(file), _) => [shell_command("\"$0\""), vec![file.0.display().to_string()]].concat(),
         (None, Some(args)) if !args.is_empty() => args.clone(),
-        (None, _) => shell(&job.command),
+        (None, _) => shell_command(&job.command),
     };
     tracing::info!(?args, "a remote command starts");
-    Ok((Program::start(&args, &[])?, script))
+    Ok((Subprocess::spawn(&args, &[])?, script))
 }
 
 /// A temporary file that only the agent's user can read and execute. Removed on drop.

@@ -2,31 +2,35 @@
 
 use std::time::Duration;
 
-use herald_health::subprocess::Program;
-use herald_health::{Http, Runner};
+use herald_health::subprocess::Subprocess;
+use herald_health::{CheckRunner, HttpCheck};
 
-use super::view::{Change, INDEX_VARIABLE};
+use super::view::{INDEX_ENV_VAR, WatchUpdate};
 
 /// Maximum bytes of a program's output that are logged.
-const OUTPUT_OCTETS_MAX: usize = 4_096;
+const MAX_OUTPUT_BYTES: usize = 4_096;
 
 /// The receiver of a watch's changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Handler {
     /// A program with its arguments, and its timeout.
-    Program(Vec<String>, Duration),
+    Script(Vec<String>, Duration),
     /// An HTTP request without its body, and its timeout.
-    Request(Http, Duration),
+    Request(HttpCheck, Duration),
 }
 
 impl Handler {
     /// Runs the handler once. Returns its output, or the reason why it failed.
-    pub(super) async fn run(&self, change: &Change, runner: &Runner) -> Result<String, String> {
+    pub(super) async fn run(
+        &self,
+        change: &WatchUpdate,
+        runner: &CheckRunner,
+    ) -> Result<String, String> {
         let index = change.index.to_string();
         match self {
-            Self::Program(args, limit) => {
-                let program = Program::start(args, &[(INDEX_VARIABLE, &index)])?;
-                let end = program.finish(change.content.as_bytes(), OUTPUT_OCTETS_MAX);
+            Self::Script(args, limit) => {
+                let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, &index)])?;
+                let end = program.wait_with_output(change.content.as_bytes(), MAX_OUTPUT_BYTES);
                 let end = tokio::time::timeout(*limit, end).await;
                 match end.map_err(|_| format!("killed after {limit:?}"))?? {
                     (status, output) if status.success() => Ok(output),

@@ -20,18 +20,18 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use herald_base::metrics::{Metrics, figures, set_count};
+use herald_base::metrics::{Metrics, metrics, set_count};
 use herald_base::task::Tasks;
 use herald_client::http::HttpClient;
-use herald_health::{Runner, RunnerConfig};
+use herald_health::{CheckRunner, RunnerConfig};
 
-pub use definition::Definition;
-pub(crate) use subject::{ReadError, Selection, Subject};
-pub(crate) use view::{Change, INDEX_VARIABLE, View};
+pub use definition::WatchDefinition;
+pub(crate) use subject::{ReadError, Subject, WatchOptions};
+pub(crate) use view::{INDEX_ENV_VAR, WatchUpdate, Watcher};
 
-figures! {
+metrics! {
     /// Metrics of an agent's watches.
-    struct Counts {
+    struct WatchMetrics {
         watches: Gauge = "watches", "Watches that this agent runs";
         runs: Counter[outcome] = "watch_handler_runs", "Watch handler runs, by outcome";
         read_failures: Counter = "watch_read_failures", "Failed watch reads";
@@ -43,27 +43,27 @@ figures! {
 pub struct Watches {
     shared: Arc<Shared>,
     /// Dropping a guard stops its watch.
-    running: Mutex<Vec<(Definition, DropGuard)>>,
+    running: Mutex<Vec<(WatchDefinition, DropGuard)>>,
     tasks: Tasks,
 }
 
 #[derive(Debug)]
 struct Shared {
     client: HttpClient,
-    runner: Runner,
-    counts: Counts,
+    runner: CheckRunner,
+    metrics: WatchMetrics,
 }
 
 /// Starts a watch for each definition. They read through `client` until the tasks stop.
 pub fn start(
-    definitions: &[Definition],
+    definitions: &[WatchDefinition],
     client: &HttpClient,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Watches {
-    let runner = Runner::new(RunnerConfig::default());
+    let runner = CheckRunner::new(RunnerConfig::default());
     // Handlers may reach any network, since only the operator's own files define them.
-    runner.allow(
+    runner.set_allowed_networks(
         ["0.0.0.0/0", "::/0"]
             .iter()
             .flat_map(|all| all.parse())
@@ -73,7 +73,7 @@ pub fn start(
         shared: Arc::new(Shared {
             client: client.clone(),
             runner,
-            counts: Counts::new(metrics),
+            metrics: WatchMetrics::new(metrics),
         }),
         running: Mutex::default(),
         tasks: tasks.clone(),
@@ -84,7 +84,7 @@ pub fn start(
 
 impl Watches {
     /// Starts the new definitions, and stops the watches that are no longer defined.
-    pub fn load(&self, definitions: &[Definition]) {
+    pub fn load(&self, definitions: &[WatchDefinition]) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = mem::take(&mut *running);
         for definition in definitions {
@@ -93,34 +93,35 @@ impl Watches {
                 None => (definition.clone(), self.spawn(definition.clone())),
             });
         }
-        set_count(&self.shared.counts.watches, running.len());
+        set_count(&self.shared.metrics.watches, running.len());
     }
 
-    fn spawn(&self, definition: Definition) -> DropGuard {
-        let (shared, end) = (
+    fn spawn(&self, definition: WatchDefinition) -> DropGuard {
+        let (shared, cancel) = (
             Arc::clone(&self.shared),
             self.tasks.stopping().child_token(),
         );
-        self.tasks.spawn(follow(definition, shared, end.clone()));
-        end.drop_guard()
+        self.tasks
+            .spawn(run_watch(definition, shared, cancel.clone()));
+        cancel.drop_guard()
     }
 }
 
 /// Runs one watch until `cancel` fires. A running handler may finish, since it may be what
 /// triggered the reload.
-async fn follow(definition: Definition, shared: Arc<Shared>, end: CancellationToken) {
-    let Definition { subject, handler } = definition;
-    let (watch, counts) = (subject.to_string(), &shared.counts);
-    let failed = |error: &ReadError, pause: Duration| {
+async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: CancellationToken) {
+    let WatchDefinition { subject, handler } = definition;
+    let (watch, watch_metrics) = (subject.to_string(), &shared.metrics);
+    let on_error = |error: &ReadError, delay: Duration| {
         // A stopping agent aborts the read; that is not a failure.
-        if end.is_cancelled() {
+        if cancel.is_cancelled() {
             return;
         }
-        counts.read_failures.inc();
-        tracing::warn!(%watch, "a watch cannot read, and tries again in {pause:?}: {error}");
+        watch_metrics.read_failures.inc();
+        tracing::warn!(%watch, "a watch cannot read, and tries again in {delay:?}: {error}");
     };
-    let mut view = View::new(shared.client.clone(), subject);
-    while let Some(change) = end.run_until_cancelled(view.next(failed)).await {
+    let mut view = Watcher::new(shared.client.clone(), subject);
+    while let Some(change) = cancel.run_until_cancelled(view.next_change(on_error)).await {
         let outcome = match handler.run(&change, &shared.runner).await {
             Ok(output) => {
                 tracing::debug!(%watch, output, "the handler of a watch has run");
@@ -131,6 +132,6 @@ async fn follow(definition: Definition, shared: Arc<Shared>, end: CancellationTo
                 "failure"
             }
         };
-        counts.runs.with([outcome]).inc();
+        watch_metrics.runs.with([outcome]).inc();
     }
 }

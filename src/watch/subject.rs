@@ -8,15 +8,15 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::value::RawValue;
 
 use herald_client::http::{HttpClient, Method, RequestError, encode, with_query};
-use herald_client::kv::{Entry, Indexed, KvClient, LongPoll};
+use herald_client::kv::{BlockingQuery, Entry, Indexed, KvClient};
 
 /// The wait time of a blocking query.
-const WAIT: Duration = Duration::from_secs(300);
+const BLOCKING_WAIT: Duration = Duration::from_secs(300);
 const TYPES: &str = "key, keyprefix, services, service, nodes, checks or event";
 
 /// The type and filters of a watch, from flags or a file.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Selection {
+pub(crate) struct WatchOptions {
     pub(crate) kind: Option<String>,
     pub(crate) key: Option<String>,
     pub(crate) prefix: Option<String>,
@@ -51,12 +51,12 @@ pub(crate) enum ReadError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("the answer has no X-Consul-Index")]
-    Index,
+    MissingIndex,
     #[error("the answer is not the JSON expected: {0}")]
     Json(#[from] serde_json::Error),
 }
 
-impl Selection {
+impl WatchOptions {
     /// Validates the options and builds the subject. Errors prefix each name with `dash`: `-` for
     /// flags, empty for fields.
     pub(crate) fn validate(&self, dash: &str) -> Result<Subject, String> {
@@ -68,8 +68,10 @@ impl Selection {
         };
         let catalog = |path: &str, last: &str| Resource::Catalog(format!("{path}{}", encode(last)));
         let resource = match (kind, &self.service, self.state.as_deref()) {
-            ("key", ..) => Resource::Key(relative(&needed("key", &self.key)?)),
-            ("keyprefix", ..) => Resource::Prefix(relative(&needed("prefix", &self.prefix)?)),
+            ("key", ..) => Resource::Key(strip_leading_slash(&needed("key", &self.key)?)),
+            ("keyprefix", ..) => {
+                Resource::Prefix(strip_leading_slash(&needed("prefix", &self.prefix)?))
+            }
             ("services" | "nodes", ..) => catalog("/v1/catalog/", kind),
             ("service", name, _) => catalog("/v1/health/service/", &needed("service", name)?),
             ("checks", Some(_), Some(_)) => {
@@ -92,7 +94,7 @@ impl Selection {
             ("event", ..) => Resource::Events,
             _ => return Err(format!("{dash}type={kind}: expected {TYPES}")),
         };
-        self.refuse_foreign_conditions(kind, dash)?;
+        self.reject_unused_filters(kind, dash)?;
         Ok(Subject {
             resource,
             parameters: self.parameters(),
@@ -100,7 +102,7 @@ impl Selection {
     }
 
     /// Rejects filters that the type does not support, rather than silently ignoring them.
-    fn refuse_foreign_conditions(&self, kind: &str, dash: &str) -> Result<(), String> {
+    fn reject_unused_filters(&self, kind: &str, dash: &str) -> Result<(), String> {
         let conditions = [
             ("key", self.key.is_some(), &["key"][..]),
             ("name", self.name.is_some(), &["event"]),
@@ -134,7 +136,7 @@ impl Selection {
 
 impl Subject {
     /// Reads the subject once, as indented JSON.
-    pub(crate) async fn show(mut self, client: &HttpClient) -> Result<String, ReadError> {
+    pub(crate) async fn read_pretty(mut self, client: &HttpClient) -> Result<String, ReadError> {
         self.parameters.push("pretty".to_owned());
         Ok(self.read(client, 0).await?.content)
     }
@@ -149,18 +151,24 @@ impl Subject {
         client: &HttpClient,
         index: u64,
     ) -> Result<Indexed<String>, ReadError> {
-        let poll = (index > 0).then_some(LongPoll { index, wait: WAIT });
+        let poll = (index > 0).then_some(BlockingQuery {
+            index,
+            wait: BLOCKING_WAIT,
+        });
         let keys = || KvClient::new(client.clone(), self.parameters.clone());
         let (index, content) = match &self.resource {
             Resource::Key(key) => {
                 let Indexed { index, content } = keys().get(key, poll).await?;
-                (index, indented(&content.map(KeyShape::from))?)
+                (index, to_pretty_json(&content.map(HandlerKvEntry::from))?)
             }
             Resource::Prefix(prefix) => {
                 let Indexed { index, content } = keys().list(prefix, poll).await?;
-                let entries: Vec<_> = content.into_iter().map(KeyShape::from).collect();
+                let entries: Vec<_> = content.into_iter().map(HandlerKvEntry::from).collect();
                 // Handlers know `null` from Consul for a prefix without keys.
-                (index, indented(&Some(entries).filter(|it| !it.is_empty()))?)
+                (
+                    index,
+                    to_pretty_json(&Some(entries).filter(|it| !it.is_empty()))?,
+                )
             }
             Resource::Catalog(path) => self.read_path(client, path, index).await?,
             Resource::Events => self.read_path(client, "/v1/event/list", index).await?,
@@ -176,20 +184,23 @@ impl Subject {
     ) -> Result<(u64, String), ReadError> {
         let (mut client, mut parameters) = (client.clone(), self.parameters.clone());
         if index > 0 {
-            parameters.push(format!("index={index}&wait={}s", WAIT.as_secs()));
+            parameters.push(format!("index={index}&wait={}s", BLOCKING_WAIT.as_secs()));
             // Agents wait up to a sixteenth longer than requested.
-            client.limit += WAIT + WAIT / 16;
+            client.timeout += BLOCKING_WAIT + BLOCKING_WAIT / 16;
         }
         let path = with_query(path, &parameters);
         let (headers, content): (_, Box<RawValue>) = client.read(Method::GET, &path, "").await?;
         let index = headers.get("x-consul-index");
         let index = index.and_then(|value| value.to_str().ok()?.parse().ok());
-        Ok((index.ok_or(ReadError::Index)?, content.get().to_owned()))
+        Ok((
+            index.ok_or(ReadError::MissingIndex)?,
+            content.get().to_owned(),
+        ))
     }
 }
 
 /// Strips a leading slash from a key, as `herald kv` does.
-fn relative(key: &str) -> String {
+fn strip_leading_slash(key: &str) -> String {
     key.strip_prefix('/').unwrap_or(key).to_owned()
 }
 
@@ -197,7 +208,7 @@ fn relative(key: &str) -> String {
 /// always present.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct KeyShape {
+struct HandlerKvEntry {
     key: String,
     create_index: u64,
     modify_index: u64,
@@ -207,7 +218,7 @@ struct KeyShape {
     session: String,
 }
 
-impl From<Entry> for KeyShape {
+impl From<Entry> for HandlerKvEntry {
     fn from(entry: Entry) -> Self {
         Self {
             key: entry.key,
@@ -222,7 +233,7 @@ impl From<Entry> for KeyShape {
 }
 
 /// Formats JSON with four-space indentation, as agents do.
-fn indented(value: &impl Serialize) -> serde_json::Result<String> {
+fn to_pretty_json(value: &impl Serialize) -> serde_json::Result<String> {
     let mut writer = Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
     value.serialize(&mut writer)?;
     Ok(String::from_utf8_lossy(&writer.into_inner()).into_owned())

@@ -10,17 +10,17 @@ use herald_client::kv::Indexed;
 use super::subject::{ReadError, Subject};
 
 /// The environment variable that passes the index to a script handler.
-pub(crate) const INDEX_VARIABLE: &str = "CONSUL_INDEX";
+pub(crate) const INDEX_ENV_VAR: &str = "CONSUL_INDEX";
 /// Backoff after the first failed read. It doubles with each further failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The input of one handler run: one newline-terminated line of JSON, and the index.
-pub(crate) type Change = Indexed<String>;
+pub(crate) type WatchUpdate = Indexed<String>;
 
 /// Polls a subject, and remembers its last result.
-pub(crate) struct View {
+pub(crate) struct Watcher {
     client: HttpClient,
     subject: Subject,
     /// Index of the last response. 0 before the first one, and after the index went backwards.
@@ -28,7 +28,7 @@ pub(crate) struct View {
     last: Option<String>,
 }
 
-impl View {
+impl Watcher {
     /// Creates a watcher whose first change is the current state.
     pub(crate) fn new(client: HttpClient, subject: Subject) -> Self {
         Self {
@@ -41,10 +41,13 @@ impl View {
 
     /// Waits for the next change. Calls `on_error` for each failed read, with the backoff that
     /// follows.
-    pub(crate) async fn next(&mut self, failed: impl Fn(&ReadError, Duration)) -> Change {
+    pub(crate) async fn next_change(
+        &mut self,
+        on_error: impl Fn(&ReadError, Duration),
+    ) -> WatchUpdate {
         let mut failures = 0_u32;
         loop {
-            match self.read().await {
+            match self.poll_once().await {
                 Ok(Some(change)) => return change,
                 Ok(None) => failures = 0,
                 Err(error) => {
@@ -52,16 +55,16 @@ impl View {
                     // agent was healthy until then. Backing off would delay changes by up to a
                     // minute.
                     let text = error.to_string();
-                    let is_passing = ["No cluster leader", "agent is stopping"]
+                    let is_transient = ["No cluster leader", "agent is stopping"]
                         .iter()
                         .any(|it| text.contains(it));
-                    failures = if is_passing {
+                    failures = if is_transient {
                         1
                     } else {
                         failures.saturating_add(1)
                     };
-                    failed(&error, pause(failures));
-                    tokio::time::sleep(pause(failures)).await;
+                    on_error(&error, backoff(failures));
+                    tokio::time::sleep(backoff(failures)).await;
                 }
             }
         }
@@ -69,10 +72,10 @@ impl View {
 
     /// Reads once, as a blocking query if there was an earlier response. Returns `None` if nothing
     /// changed.
-    pub(crate) async fn read(&mut self) -> Result<Option<Change>, ReadError> {
+    pub(crate) async fn poll_once(&mut self) -> Result<Option<WatchUpdate>, ReadError> {
         let read = Box::pin(self.subject.read(&self.client, self.index));
         let Indexed { index, content } = read.await?;
-        let content = one_line(&content);
+        let content = compact_json(&content);
         let changed = self.last.is_none() || index != self.index;
         let changed = changed && self.last.as_ref() != Some(&content);
         // An index that went backwards belongs to another history, so start over. Event indexes are
@@ -82,7 +85,7 @@ impl View {
         if !changed {
             return Ok(None);
         }
-        let news = match &self.last {
+        let update = match &self.last {
             Some(last) if self.subject.is_events() => match new_events(last, &content)? {
                 // The agent has only dropped old events.
                 none if none == "[]" => return Ok(None),
@@ -91,8 +94,8 @@ impl View {
             _ => content.clone(),
         };
         self.last = Some(content);
-        let content = news + "\n";
-        Ok(Some(Change { index, content }))
+        let content = update + "\n";
+        Ok(Some(WatchUpdate { index, content }))
     }
 }
 
@@ -106,23 +109,23 @@ fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
 }
 
 /// Returns the backoff after this many consecutive failures.
-fn pause(failures: u32) -> Duration {
+fn backoff(failures: u32) -> Duration {
     let doubled = 1_u32
         .checked_shl(failures.saturating_sub(1))
         .unwrap_or(u32::MAX);
-    PAUSE.saturating_mul(doubled).min(PAUSE_MAX)
+    INITIAL_BACKOFF.saturating_mul(doubled).min(MAX_BACKOFF)
 }
 
 /// Strips the whitespace between JSON tokens. Handlers read by line, and a dev-mode agent
 /// pretty-prints its responses.
-fn one_line(json: &str) -> String {
+fn compact_json(json: &str) -> String {
     let (mut quoted, mut escaped) = (false, false);
     json.chars()
-        .filter(|letter| {
-            let kept = quoted || !letter.is_ascii_whitespace();
-            quoted ^= *letter == '"' && !escaped;
-            escaped = *letter == '\\' && !escaped;
-            kept
+        .filter(|ch| {
+            let keep = quoted || !ch.is_ascii_whitespace();
+            quoted ^= *ch == '"' && !escaped;
+            escaped = *ch == '\\' && !escaped;
+            keep
         })
         .collect()
 }
@@ -132,21 +135,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_given_one_line() {
+    fn json_is_compacted_to_one_line() {
         let json = "{\n  \"a b\": [1,\n 2], \"c\\\\\": \"x \\\" y\"\n}";
-        assert_eq!(one_line(json), "{\"a b\":[1,2],\"c\\\\\":\"x \\\" y\"}");
+        assert_eq!(compact_json(json), "{\"a b\":[1,2],\"c\\\\\":\"x \\\" y\"}");
     }
 
     #[test]
-    fn events_that_were_seen_are_left_out() {
+    fn seen_events_are_omitted() {
         let new = |before| new_events(before, r#"[{"ID":"b"}, {"ID":"c"}]"#).unwrap();
         assert_eq!(new("[]"), r#"[{"ID":"b"},{"ID":"c"}]"#);
         assert_eq!(new(r#"[{"ID":"a"}, {"ID":"b"}]"#), r#"[{"ID":"c"}]"#);
     }
 
     #[test]
-    fn pauses_double_up_to_a_minute() {
-        let seconds = [1, 2, 6, 7, 100].map(|failures| pause(failures).as_secs());
+    fn backoff_doubles_up_to_a_minute() {
+        let seconds = [1, 2, 6, 7, 100].map(|failures| backoff(failures).as_secs());
         assert_eq!(seconds, [1, 2, 32, 60, 60]);
     }
 }

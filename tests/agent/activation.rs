@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use herald_testkit::Directory;
 
-use crate::cli::{LIMIT, command, program, signal};
+use crate::cli::{PROCESS_TIMEOUT, command, program, signal};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/socket_parent.py");
 
@@ -77,7 +77,7 @@ impl Parent {
     }
 
     async fn line(&mut self) -> String {
-        let line = timeout(LIMIT, self.output.next_line()).await;
+        let line = timeout(PROCESS_TIMEOUT, self.output.next_line()).await;
         line.expect("the parent responds in time").unwrap().unwrap()
     }
 }
@@ -93,7 +93,7 @@ fn assert_found(answer: &[u8]) {
 
 #[tokio::test]
 #[ignore = "needs python3"]
-async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
+async fn requests_sent_between_agents_are_served_by_the_next_agent() {
     let mut parent = Parent::start().await;
     for _ in 0..2 {
         // No agent is running, so all of this queues in the sockets.
@@ -110,12 +110,12 @@ async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
 
         let agent = parent.run().await;
         let mut answer = [0; 512];
-        let read = timeout(LIMIT, datagram.recv(&mut answer)).await;
+        let read = timeout(PROCESS_TIMEOUT, datagram.recv(&mut answer)).await;
         assert_found(&answer[..read.expect("UDP is answered").unwrap()]);
-        let read = timeout(LIMIT, stream.read(&mut answer)).await;
+        let read = timeout(PROCESS_TIMEOUT, stream.read(&mut answer)).await;
         assert_found(&answer[2..read.expect("TCP is answered").unwrap()]);
         let mut text = String::new();
-        let read = timeout(LIMIT, http.read_to_string(&mut text)).await;
+        let read = timeout(PROCESS_TIMEOUT, http.read_to_string(&mut text)).await;
         read.expect("HTTP is answered").unwrap();
         assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
 
@@ -131,7 +131,7 @@ async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_server_without_a_quorum_reports_readiness_before_it_joins() {
+async fn server_without_quorum_reports_readiness_before_joining() {
     let directory = Directory::new();
     let path = directory.0.join("notify");
     let manager = tokio::net::UnixDatagram::bind(&path).unwrap();
@@ -150,7 +150,7 @@ async fn a_server_without_a_quorum_reports_readiness_before_it_joins() {
     let _agent = agent.stdout(Stdio::null()).spawn().unwrap();
 
     let mut message = [0; 64];
-    let length = timeout(LIMIT, manager.recv(&mut message))
+    let length = timeout(PROCESS_TIMEOUT, manager.recv(&mut message))
         .await
         .unwrap()
         .unwrap();

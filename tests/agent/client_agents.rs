@@ -11,7 +11,7 @@ use crate::support::http::{Reply, get, put};
 const NO_SERVERS: &str = "No known Consul servers";
 
 async fn start() -> TestAgent {
-    TestAgent::with(r#"{"server": false}"#).await
+    TestAgent::with_config(r#"{"server": false}"#).await
 }
 
 fn assert_no_servers(reply: &Reply, path: &str, indexed: bool) {
@@ -30,10 +30,10 @@ fn assert_no_servers(reply: &Reply, path: &str, indexed: bool) {
         "X-Consul-Knownleader",
         "X-Consul-Lastcontact",
     ];
-    for (place, name) in names.into_iter().enumerate() {
+    for (position, name) in names.into_iter().enumerate() {
         assert_eq!(
             reply.header(name),
-            expected.map(|values| values[place]),
+            expected.map(|values| values[position]),
             "{path} {name}"
         );
     }
@@ -43,7 +43,7 @@ mod http {
     use super::*;
 
     #[tokio::test]
-    async fn shared_state_is_500_in_the_words_that_clients_know() {
+    async fn cluster_endpoints_return_500_with_consuls_message() {
         let agent = start().await;
         for (path, indexed) in [
             ("status/leader", false),
@@ -90,7 +90,7 @@ mod http {
     }
 
     #[tokio::test]
-    async fn mistakes_are_told_before_servers_are_looked_for() {
+    async fn invalid_requests_are_rejected_before_looking_for_servers() {
         let agent = start().await;
         for (path, status) in [
             ("health/service/web?index=x", 400),
@@ -104,7 +104,7 @@ mod http {
     }
 
     #[tokio::test]
-    async fn what_is_the_agents_own_works() {
+    async fn local_endpoints_work_without_servers() {
         let agent = start().await;
         let address = agent.http_address();
         let check = json!({"TTL": "1h"});
@@ -121,10 +121,10 @@ mod http {
         assert_eq!(health.status, 200);
         let members = get(address, "/v1/agent/members").await.json();
         assert_eq!(members[0]["Tags"]["role"], "node");
-        let itself = get(address, "/v1/agent/self").await.json();
-        assert_eq!(itself["Config"]["Server"], false);
-        assert_eq!(itself["Coord"]["Error"], 1.5);
-        let stats = &itself["Stats"];
+        let agent_self = get(address, "/v1/agent/self").await.json();
+        assert_eq!(agent_self["Config"]["Server"], false);
+        assert_eq!(agent_self["Coord"]["Error"], 1.5);
+        let stats = &agent_self["Stats"];
         let expected = json!({"acl": "disabled", "known_servers": "0", "server": "false"});
         assert_eq!(stats["consul"], expected);
         assert_eq!(stats["raft"], Value::Null);
@@ -135,14 +135,14 @@ mod http {
     }
 
     #[tokio::test]
-    async fn nothing_of_a_server_runs() {
+    async fn client_agent_runs_no_server_components() {
         let agent = start().await;
-        let figures = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await;
-        let figures = figures.text();
+        let metrics = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await;
+        let metrics = metrics.text();
         for part in ["herald_raft_", "herald_catalog_", "herald_directory_"] {
-            assert!(!figures.contains(part), "{part}");
+            assert!(!metrics.contains(part), "{part}");
         }
-        assert!(figures.contains("herald_local_sync_failures"));
+        assert!(metrics.contains("herald_local_sync_failures"));
         agent.stop().await;
     }
 }
@@ -156,7 +156,7 @@ mod dns {
     use herald_testkit::Directory;
 
     /// Returns the RCODE, the number of authority records, and the extended error codes.
-    fn verdict(answer: &Answer) -> (String, usize, Vec<u16>) {
+    fn summary(answer: &Answer) -> (String, usize, Vec<u16>) {
         let message = &answer.message;
         let errors = message.edns.iter().flat_map(dig::extended_errors);
         let codes = errors.map(|(code, _)| code).collect();
@@ -168,7 +168,7 @@ mod dns {
     }
 
     #[tokio::test]
-    async fn names_that_only_the_catalog_knows_wait_and_are_then_not_ready() {
+    async fn catalog_names_wait_then_fail_as_not_ready() {
         let agent = start().await;
         agent.register(json!({"Name": "web", "Port": 80})).await;
         for question in [
@@ -177,9 +177,9 @@ mod dns {
             "ns.consul A",
             "1.0.0.127.in-addr.arpa PTR",
         ] {
-            let answer = agent.ask(question).await;
+            let answer = agent.query(question).await;
             let expected = ("SERVFAIL".to_owned(), 0, vec![14]);
-            assert_eq!(verdict(&answer), expected, "{question}");
+            assert_eq!(summary(&answer), expected, "{question}");
             // The agent waits because a server may appear meanwhile, and resolvers cache failures.
             assert!(answer.elapsed > Duration::from_millis(500), "{question}");
         }
@@ -187,7 +187,7 @@ mod dns {
     }
 
     #[tokio::test]
-    async fn what_needs_no_catalog_is_answered() {
+    async fn names_that_need_no_catalog_are_answered() {
         let directory = Directory::new();
         directory.write(
             "corp.example.zone",
@@ -195,31 +195,31 @@ mod dns {
              @ IN NS ns.corp.example.\nns IN A 192.0.2.1\nmail IN A 192.0.2.25\n",
         );
         let content = json!({"server": false, "zones_dir": directory.0});
-        let agent = TestAgent::with(&content.to_string()).await;
-        let soa = agent.ask("consul SOA").await;
-        assert_eq!((verdict(&soa).0.as_str(), soa.data().len()), ("NOERROR", 1));
+        let agent = TestAgent::with_config(&content.to_string()).await;
+        let soa = agent.query("consul SOA").await;
+        assert_eq!((summary(&soa).0.as_str(), soa.data().len()), ("NOERROR", 1));
         assert_eq!(
-            agent.ask("mail.corp.example A").await.data(),
+            agent.query("mail.corp.example A").await.data(),
             ["192.0.2.25"]
         );
         assert_eq!(
-            agent.ask("0a000001.addr.consul A").await.data(),
+            agent.query("0a000001.addr.consul A").await.data(),
             ["10.0.0.1"]
         );
         for question in ["consul A", "consul NS", "service.consul A"] {
-            let answer = agent.ask(question).await;
-            assert_eq!(verdict(&answer), ("NOERROR".to_owned(), 1, Vec::new()));
+            let answer = agent.query(question).await;
+            assert_eq!(summary(&answer), ("NOERROR".to_owned(), 1, Vec::new()));
         }
-        let missing = agent.ask("web.service.consul.consul A").await;
-        assert_eq!(verdict(&missing).0, "NXDOMAIN");
+        let missing = agent.query("web.service.consul.consul A").await;
+        assert_eq!(summary(&missing).0, "NXDOMAIN");
         // Only a server knows which datacenters there are.
-        let elsewhere = agent.ask("web.service.dc9.consul A").await;
-        assert_eq!(verdict(&elsewhere).0, "SERVFAIL");
+        let remote = agent.query("web.service.dc9.consul A").await;
+        assert_eq!(summary(&remote).0, "SERVFAIL");
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn an_explanation_says_the_same() {
+    async fn explain_reports_the_same_failure() {
         let agent = start().await;
         let path = "/v1/dns/explain?name=web.service.consul";
         let explanation = get(agent.http_address(), path).await.json();

@@ -16,7 +16,7 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Self {
-        let server = TestAgent::settled().await;
+        let server = TestAgent::start_registered().await;
         let client = TestAgent::try_named("c1", r#"{"server": false, "ui": true}"#).await;
         let pair = Self {
             server,
@@ -25,30 +25,30 @@ impl Pair {
         let path = format!("/v1/agent/join/{}", pair.server.lan());
         let joined = put(pair.client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
-        eventually(async || pair.at_client("catalog/node/c1").await.status == 200).await;
+        eventually(async || pair.get_from_client("catalog/node/c1").await.status == 200).await;
         eventually(async || {
-            let checks = pair.at_server("health/node/c1").await;
+            let checks = pair.get_from_server("health/node/c1").await;
             checks.json()[0]["CheckID"] == "serfHealth"
         })
         .await;
         pair
     }
 
-    async fn at_server(&self, path: &str) -> Reply {
+    async fn get_from_server(&self, path: &str) -> Reply {
         get(self.server.http_address(), &format!("/v1/{path}")).await
     }
 
-    async fn at_client(&self, path: &str) -> Reply {
+    async fn get_from_client(&self, path: &str) -> Reply {
         get(self.client.http_address(), &format!("/v1/{path}")).await
     }
 
-    async fn write_at_client(&self, path: &str, body: &serde_json::Value) -> Reply {
+    async fn put_to_client(&self, path: &str, body: &serde_json::Value) -> Reply {
         let path = format!("/v1/{path}");
         put(self.client.http_address(), &path, &body.to_string()).await
     }
 
     /// Registers two nodes with two services and checks of all kinds.
-    async fn fill(&self) {
+    async fn populate(&self) {
         for body in [
             json!({
                 "ID": "40e4a748-2192-161a-0510-9bf59fe950b5", "Node": "web1", "Address": "10.0.0.1",
@@ -81,14 +81,14 @@ impl Pair {
         ] {
             self.server.register_in_catalog(body).await;
         }
-        for (node, place) in [("web1", 0.4), ("web2", 0.2), ("n1", 0.0)] {
-            let coordinate = json!({"Vec": [place, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
+        for (node, position) in [("web1", 0.4), ("web2", 0.2), ("n1", 0.0)] {
+            let coordinate = json!({"Vec": [position, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
             let body = json!({"Node": node, "Coord": coordinate});
             self.server.put("/v1/coordinate/update", body).await;
         }
         eventually(async || {
-            let places = self.at_server("coordinate/nodes").await.json();
-            places.as_array().is_some_and(|all| all.len() >= 3)
+            let coordinates = self.get_from_server("coordinate/nodes").await.json();
+            coordinates.as_array().is_some_and(|all| all.len() >= 3)
         })
         .await;
     }
@@ -100,7 +100,7 @@ impl Pair {
 }
 
 /// Returns the parts of a response that must match between client and server.
-fn seen(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
+fn comparable(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
     let headers = [
         "Content-Type",
         "X-Cache",
@@ -115,11 +115,11 @@ fn seen(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
 
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "most of it is the table of paths")]
-async fn every_read_is_answered_as_by_the_server() {
+async fn client_returns_the_same_response_as_the_server_for_every_read() {
     let pair = Pair::start().await;
-    pair.fill().await;
+    pair.populate().await;
     // On a client agent, only the second read is a cache hit.
-    pair.at_client("catalog/service/web?cached").await;
+    pair.get_from_client("catalog/service/web?cached").await;
     for path in [
         "catalog/nodes",
         "catalog/nodes?stale",
@@ -191,8 +191,8 @@ async fn every_read_is_answered_as_by_the_server() {
         // Retry, since the server's state may change between the two reads.
         let mut last = None;
         for _ in 0..50 {
-            let expected = seen(&pair.at_server(path).await);
-            let found = seen(&pair.at_client(path).await);
+            let expected = comparable(&pair.get_from_server(path).await);
+            let found = comparable(&pair.get_from_client(path).await);
             let equal = expected == found;
             last = Some((expected, found));
             if equal {
@@ -206,9 +206,9 @@ async fn every_read_is_answered_as_by_the_server() {
 }
 
 #[tokio::test]
-async fn the_page_for_people_shows_the_servers_catalog() {
+async fn plain_ui_page_shows_the_servers_catalog() {
     let pair = Pair::start().await;
-    pair.fill().await;
+    pair.populate().await;
     let page = get(pair.client.http_address(), "/ui/plain").await;
     assert_eq!(page.status, 200, "{}", page.text());
     for text in ["web1", "cache", "bare.example.com"] {
@@ -218,7 +218,7 @@ async fn the_page_for_people_shows_the_servers_catalog() {
 }
 
 #[tokio::test]
-async fn writes_reach_the_server_and_its_refusals_come_back() {
+async fn writes_are_forwarded_and_server_errors_are_returned() {
     let pair = Pair::start().await;
     let registration = json!({
         "Node": "x", "Address": "10.0.0.9",
@@ -226,11 +226,9 @@ async fn writes_reach_the_server_and_its_refusals_come_back() {
         "Checks": [{"Name": "one", "Status": "passing"},
                    {"Name": "two", "ServiceID": "db", "Status": "warning", "Output": "slow"}]
     });
-    let written = pair
-        .write_at_client("catalog/register", &registration)
-        .await;
+    let written = pair.put_to_client("catalog/register", &registration).await;
     assert_eq!((written.status, written.text().trim()), (200, "true"));
-    let row = pair.at_server("health/service/db").await.json()[0].clone();
+    let row = pair.get_from_server("health/service/db").await.json()[0].clone();
     assert_eq!(row["Node"]["Address"], "10.0.0.9");
     assert_eq!(row["Service"]["Port"], 5432);
     assert_eq!(row["Service"]["Tags"], json!(["t"]));
@@ -250,39 +248,39 @@ async fn writes_reach_the_server_and_its_refusals_come_back() {
         "Node": "x", "Address": "10.0.0.9",
         "Check": {"Name": "lost", "ServiceID": "nothing", "Status": "passing"}
     });
-    let refused = pair.write_at_client("catalog/register", &orphan).await;
+    let rejected = pair.put_to_client("catalog/register", &orphan).await;
     let text = "rpc error making call: failed inserting check: Missing service registration on \
                 node \"x\"";
-    assert_eq!((refused.status, refused.text().as_str()), (500, text));
-    let elsewhere = json!({"Node": "x", "Datacenter": "dc9"});
-    let refused = pair.write_at_client("catalog/deregister", &elsewhere).await;
+    assert_eq!((rejected.status, rejected.text().as_str()), (500, text));
+    let remote = json!({"Node": "x", "Datacenter": "dc9"});
+    let rejected = pair.put_to_client("catalog/deregister", &remote).await;
     let text = "No path to datacenter";
-    assert_eq!((refused.status, refused.text().as_str()), (400, text));
+    assert_eq!((rejected.status, rejected.text().as_str()), (400, text));
 
     for (body, left) in [
         (json!({"Node": "x", "CheckID": "one"}), 1),
         (json!({"Node": "x", "ServiceID": "db"}), 0),
     ] {
-        let gone = pair.write_at_client("catalog/deregister", &body).await;
+        let gone = pair.put_to_client("catalog/deregister", &body).await;
         assert_eq!((gone.status, gone.text().trim()), (200, "true"));
-        let checks = pair.at_server("health/node/x").await.json();
+        let checks = pair.get_from_server("health/node/x").await.json();
         assert_eq!(checks.as_array().unwrap().len(), left, "{body}");
     }
     let body = json!({"Node": "x", "Coord": {"Vec": [1, 0, 0, 0, 0, 0, 0, 0]}});
-    let told = pair.write_at_client("coordinate/update", &body).await;
-    assert_eq!(told.status, 200, "{}", told.text());
-    eventually(async || pair.at_server("coordinate/node/x").await.status == 200).await;
+    let updated = pair.put_to_client("coordinate/update", &body).await;
+    assert_eq!(updated.status, 200, "{}", updated.text());
+    eventually(async || pair.get_from_server("coordinate/node/x").await.status == 200).await;
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_registered_at_the_client_is_in_the_servers_catalog() {
+async fn client_registrations_sync_to_the_servers_catalog() {
     let pair = Pair::start().await;
     let check = json!({"TTL": "1h"});
     let service = json!({"Name": "web", "Port": 80, "Check": check});
     pair.client.register(service).await;
     eventually(async || {
-        let rows = pair.at_server("health/service/web").await.json();
+        let rows = pair.get_from_server("health/service/web").await.json();
         rows[0]["Node"]["Node"] == "c1" && rows[0]["Checks"].as_array().unwrap().len() == 2
     })
     .await;
@@ -290,26 +288,30 @@ async fn what_is_registered_at_the_client_is_in_the_servers_catalog() {
         .put("/v1/agent/check/pass/service:web", json!({}))
         .await;
     eventually(async || {
-        let rows = pair.at_client("health/service/web?passing").await.json();
+        let rows = pair
+            .get_from_client("health/service/web?passing")
+            .await
+            .json();
         rows.as_array().unwrap().len() == 1
     })
     .await;
     pair.client
         .put("/v1/agent/service/deregister/web", json!({}))
         .await;
-    eventually(async || pair.at_server("catalog/service/web").await.json() == json!([])).await;
+    eventually(async || pair.get_from_server("catalog/service/web").await.json() == json!([]))
+        .await;
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn a_blocking_read_at_the_client_wakes_by_a_change_at_the_server() {
+async fn blocking_query_on_client_wakes_on_change_at_server() {
     let pair = Pair::start().await;
     for path in ["health/service/new", "catalog/services?node-meta=rack:7"] {
-        let index = pair.at_client(path).await.index();
+        let index = pair.get_from_client(path).await.index();
         let mark = if path.contains('?') { '&' } else { '?' };
         let blocking = format!("{path}{mark}index={index}&wait=60s");
         let name = path.replace(['/', '?', '=', ':'], "-");
-        let mut waiting = std::pin::pin!(pair.at_client(&blocking));
+        let mut waiting = std::pin::pin!(pair.get_from_client(&blocking));
         let early = tokio::time::timeout(Duration::from_millis(300), waiting.as_mut()).await;
         assert!(early.is_err(), "{path} does not wait");
         let body = json!({
@@ -323,15 +325,15 @@ async fn a_blocking_read_at_the_client_wakes_by_a_change_at_the_server() {
         assert!(woken.text().contains("new"), "{path}: {}", woken.text());
     }
     // Without a change, the query times out and returns the same result.
-    let index = pair.at_client("health/service/quiet").await.index();
+    let index = pair.get_from_client("health/service/quiet").await.index();
     let path = format!("health/service/quiet?index={}&wait=100ms", index + 1_000);
-    assert_eq!(pair.at_client(&path).await.json(), json!([]));
+    assert_eq!(pair.get_from_client(&path).await.json(), json!([]));
     pair.stop().await;
 }
 
 /// Programs that reject `_` in host names use `-` instead.
 #[tokio::test]
-async fn a_client_finds_names_with_underscores_by_hyphens_also_without_a_server() {
+async fn client_resolves_hyphens_to_underscores_even_without_a_server() {
     let pair = Pair::start().await;
     for service in ["first_app", "other_app"] {
         let body = json!({
@@ -341,7 +343,7 @@ async fn a_client_finds_names_with_underscores_by_hyphens_also_without_a_server(
     }
     let ask = async |service: &str| {
         let question = format!("{service}.service.consul A");
-        pair.client.ask(&question).await.data()
+        pair.client.query(&question).await.data()
     };
     // Not cached yet under either spelling.
     assert_eq!(ask("first-app").await, ["10.0.0.1"]);
@@ -354,7 +356,7 @@ async fn a_client_finds_names_with_underscores_by_hyphens_also_without_a_server(
 }
 
 #[tokio::test]
-async fn a_client_whose_server_is_gone_says_why() {
+async fn client_reports_why_its_server_is_unreachable() {
     let pair = Pair::start().await;
     let port = pair.server.rpc().port();
     pair.server.stop().await;
@@ -371,13 +373,13 @@ async fn a_client_whose_server_is_gone_says_why() {
         r#"{"Node": "x"}"#,
     )
     .await;
-    let refused = format!(
+    let rejected = format!(
         "rpc error getting client: failed to get conn: dial tcp 127.0.0.1:{port}: connect: \
          connection refused"
     );
     assert_eq!(reply.status, 500);
     assert!(
-        [refused.as_str(), "No known Consul servers"].contains(&reply.text().as_str()),
+        [rejected.as_str(), "No known Consul servers"].contains(&reply.text().as_str()),
         "{}",
         reply.text()
     );

@@ -44,7 +44,7 @@ fn service(name: &str, port: u16) -> String {
     .to_string()
 }
 
-async fn json_of(agent: &TestAgent, path: &str) -> Value {
+async fn get_json(agent: &TestAgent, path: &str) -> Value {
     let reply = get(agent.http_address(), path).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
     reply.json()
@@ -52,21 +52,21 @@ async fn json_of(agent: &TestAgent, path: &str) -> Value {
 
 /// Returns the IDs of the agent's local services.
 async fn services(agent: &TestAgent) -> Vec<String> {
-    let services = json_of(agent, "/v1/agent/services").await;
+    let services = get_json(agent, "/v1/agent/services").await;
     services.as_object().unwrap().keys().cloned().collect()
 }
 
 /// Returns the status and output of a local check.
 async fn check(agent: &TestAgent, id: &str) -> (String, String) {
-    let checks = json_of(agent, "/v1/agent/checks").await;
+    let checks = get_json(agent, "/v1/agent/checks").await;
     let text = |key: &str| checks[id][key].as_str().unwrap().to_owned();
     (text("Status"), text("Output"))
 }
 
 /// Waits until the response to `question` contains `part`. On a busy machine, a change may be
 /// acknowledged before it reaches the catalog.
-async fn answers(agent: &TestAgent, question: &str, part: &str) {
-    eventually(async || agent.ask(question).await.to_string().contains(part)).await;
+async fn wait_for_answer(agent: &TestAgent, question: &str, part: &str) {
+    eventually(async || agent.query(question).await.to_string().contains(part)).await;
 }
 
 async fn reload(agent: &TestAgent) {
@@ -75,25 +75,25 @@ async fn reload(agent: &TestAgent) {
 }
 
 /// Requests a reload that must fail, and returns the error.
-async fn refused(agent: &TestAgent) -> String {
+async fn reload_error(agent: &TestAgent) -> String {
     let reply = put(agent.http_address(), "/v1/agent/reload", "").await;
     assert_eq!(reply.status, 500);
     reply.text()
 }
 
 #[tokio::test]
-async fn the_service_file_of_a_tutorial_is_answered_over_dns() {
+async fn tutorial_service_file_resolves_over_dns() {
     let directory = Directory::new();
     directory.write("hello.json", TUTORIAL);
-    let agent = TestAgent::reading(&directory).await;
-    answers(
+    let agent = TestAgent::with_config_dir(&directory).await;
+    wait_for_answer(
         &agent,
         "hello.service.consul SRV",
         "5050 7f000001.addr.dc1.consul.",
     )
     .await;
-    answers(&agent, "primary.hello.service.consul A", "127.0.0.1").await;
-    let rows = json_of(&agent, "/v1/health/service/hello").await;
+    wait_for_answer(&agent, "primary.hello.service.consul A", "127.0.0.1").await;
+    let rows = get_json(&agent, "/v1/health/service/hello").await;
     let checks = rows[0]["Checks"].as_array().unwrap();
     let own = |check: &&Value| check["ServiceID"] == "hello1";
     let check = checks.iter().find(own).unwrap();
@@ -112,9 +112,9 @@ async fn a_check_without_service_belongs_to_the_node() {
         {"id": "extra", "name": "more", "ttl": "1h", "status": "warning", "service_id": "web"}
     ]}"#;
     directory.write("checks.json", file);
-    let agent = TestAgent::reading(&directory).await;
-    answers(&agent, "web.service.consul A", "ANSWER: 1").await;
-    let checks = json_of(&agent, "/v1/health/node/n1").await;
+    let agent = TestAgent::with_config_dir(&directory).await;
+    wait_for_answer(&agent, "web.service.consul A", "ANSWER: 1").await;
+    let checks = get_json(&agent, "/v1/health/node/n1").await;
     let row = |id: &str| {
         let rows = checks.as_array().unwrap();
         rows.iter().find(|row| row["CheckID"] == id).unwrap()
@@ -136,7 +136,7 @@ async fn a_check_without_service_belongs_to_the_node() {
     agent.put("/v1/agent/check/fail/mem", Value::Null).await;
     eventually(async || {
         agent
-            .ask("web.service.consul A")
+            .query("web.service.consul A")
             .await
             .to_string()
             .contains("ANSWER: 0")
@@ -146,11 +146,11 @@ async fn a_check_without_service_belongs_to_the_node() {
 }
 
 #[tokio::test]
-async fn a_reload_adds_removes_and_keeps() {
+async fn reload_adds_removes_and_preserves_services() {
     let directory = Directory::new();
     directory.write("gone.json", &service("gone", 1));
     directory.write("kept.json", &service("kept", 2));
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     agent
         .register(json!({"Name": "api", "Check": {"CheckID": "api", "TTL": "1h"}}))
         .await;
@@ -166,12 +166,12 @@ async fn a_reload_adds_removes_and_keeps() {
         ("warning".into(), "look".into())
     );
     eventually(async || {
-        let catalog = json_of(&agent, "/v1/catalog/services").await;
+        let catalog = get_json(&agent, "/v1/catalog/services").await;
         let names: Vec<_> = catalog.as_object().unwrap().keys().cloned().collect();
         names == ["api", "consul", "kept", "new"]
     })
     .await;
-    answers(&agent, "new.service.consul SRV", " 3 ").await;
+    wait_for_answer(&agent, "new.service.consul SRV", " 3 ").await;
     // A service that is modified in place keeps its check's status and output.
     directory.write("kept.json", &service("kept", 4));
     reload(&agent).await;
@@ -179,18 +179,18 @@ async fn a_reload_adds_removes_and_keeps() {
         check(&agent, "kept").await,
         ("warning".into(), "look".into())
     );
-    answers(&agent, "kept.service.consul SRV", " 4 ").await;
+    wait_for_answer(&agent, "kept.service.consul SRV", " 4 ").await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_refused_reload_names_file_line_and_key_and_changes_nothing() {
+async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
     let directory = Directory::new();
     directory.write("web.json", &service("web", 80));
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     std::fs::remove_file(directory.0.join("web.json")).unwrap();
     directory.write("a.json", &service("new", 1));
-    for (text, complaint) in [
+    for (text, expected_error) in [
         (
             "{\n\"serevr\": true}",
             "z.json:2: invalid config key serevr, did you mean server?",
@@ -215,8 +215,8 @@ async fn a_refused_reload_names_file_line_and_key_and_changes_nothing() {
         ),
     ] {
         directory.write("z.json", text);
-        let reason = refused(&agent).await;
-        assert!(reason.contains(complaint), "{reason}");
+        let reason = reload_error(&agent).await;
+        assert!(reason.contains(expected_error), "{reason}");
         assert_eq!(services(&agent).await, ["web"]);
     }
     std::fs::remove_file(directory.0.join("z.json")).unwrap();
@@ -226,17 +226,17 @@ async fn a_refused_reload_names_file_line_and_key_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_start_with_bad_definitions_is_refused() {
-    let error = TestAgent::try_with("{\"service\":\n{\"name\": \"consul\"}}").await;
+async fn agent_fails_to_start_with_invalid_definitions() {
+    let error = TestAgent::try_with_config("{\"service\":\n{\"name\": \"consul\"}}").await;
     let error = error.err().unwrap().to_string();
     assert!(error.contains("test.json:2: service id"), "{error}");
 }
 
 #[tokio::test]
-async fn a_reload_takes_on_node_metadata_answers_and_limits() {
+async fn reload_applies_node_meta_dns_config_and_limits() {
     let directory = Directory::new();
     directory.write("web.json", &service("web", 80));
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     directory.write(
         "more.json",
         r#"{"node_meta": {"rack": "7"}, "dns_config": {"service_ttl": {"web": "42s"}},
@@ -245,29 +245,32 @@ async fn a_reload_takes_on_node_metadata_answers_and_limits() {
     );
     reload(&agent).await;
     eventually(async || {
-        let node = json_of(&agent, "/v1/catalog/node/n1").await;
+        let node = get_json(&agent, "/v1/catalog/node/n1").await;
         node["Node"]["Meta"]["rack"] == "7"
     })
     .await;
-    answers(&agent, "web.service.consul A", "\t42\t").await;
+    wait_for_answer(&agent, "web.service.consul A", "\t42\t").await;
     // With this interval, a change of output alone reaches the catalog immediately.
     agent
         .put("/v1/agent/check/pass/web?note=fine", Value::Null)
         .await;
     eventually(async || {
-        let checks = json_of(&agent, "/v1/health/checks/web").await;
+        let checks = get_json(&agent, "/v1/health/checks/web").await;
         checks[0]["Output"] == "fine"
     })
     .await;
-    let itself = json_of(&agent, "/v1/agent/self").await;
-    assert_eq!(itself["Meta"]["rack"], "7");
-    let shown = &itself["DebugConfig"];
-    assert_eq!(shown["HTTPMaxConnsPerClient"], 57);
-    assert_eq!(shown["LogLevel"], "WARN");
-    assert_eq!(shown["NodeMeta"]["rack"], "7");
+    let agent_self = get_json(&agent, "/v1/agent/self").await;
+    assert_eq!(agent_self["Meta"]["rack"], "7");
+    let debug_config = &agent_self["DebugConfig"];
+    assert_eq!(debug_config["HTTPMaxConnsPerClient"], 57);
+    assert_eq!(debug_config["LogLevel"], "WARN");
+    assert_eq!(debug_config["NodeMeta"]["rack"], "7");
     // Settings that need a restart are unchanged.
     assert_eq!(
-        (&shown["Datacenter"], &itself["Config"]["Datacenter"]),
+        (
+            &debug_config["Datacenter"],
+            &agent_self["Config"]["Datacenter"]
+        ),
         (&json!("dc1"), &json!("dc1"))
     );
     agent.stop().await;
@@ -276,7 +279,7 @@ async fn a_reload_takes_on_node_metadata_answers_and_limits() {
 #[tokio::test]
 async fn checks_reach_link_local_addresses_once_a_reload_allows_it() {
     let directory = Directory::new();
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     // Without an interface the system refuses to connect there, and sends nothing.
     agent
         .register(json!({"Name": "web", "Check":
@@ -298,9 +301,9 @@ async fn checks_reach_link_local_addresses_once_a_reload_allows_it() {
 }
 
 #[tokio::test]
-async fn a_reload_bounds_the_connections_of_one_client() {
+async fn reload_changes_the_http_connection_limit_per_client() {
     let directory = Directory::new();
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     let limit = async |count: u32| {
         let text = json!({"limits": {"http_max_conns_per_client": count}}).to_string();
         directory.write("limits.json", &text);
@@ -322,16 +325,16 @@ async fn a_reload_bounds_the_connections_of_one_client() {
 }
 
 #[tokio::test]
-async fn a_reload_bounds_the_memory_of_the_catalog() {
+async fn reload_changes_the_catalog_memory_limit() {
     let directory = Directory::new();
-    let bound = |octets: u32| {
-        let text = json!({"limits": {"catalog_octets_max": octets}}).to_string();
+    let set_limit = |bytes: u32| {
+        let text = json!({"limits": {"catalog_octets_max": bytes}}).to_string();
         directory.write("limits.json", &text);
     };
-    bound(1);
-    let agent = TestAgent::reading(&directory).await;
+    set_limit(1);
+    let agent = TestAgent::with_config_dir(&directory).await;
     // The servers' own writes are exempt from the limit.
-    answers(&agent, "consul.service.consul A", "ANSWER: 1").await;
+    wait_for_answer(&agent, "consul.service.consul A", "ANSWER: 1").await;
     let register = async |address: &str| {
         let body = json!({"Node": "other", "Address": address}).to_string();
         put(agent.http_address(), "/v1/catalog/register", &body).await
@@ -340,20 +343,20 @@ async fn a_reload_bounds_the_memory_of_the_catalog() {
     assert_eq!(refused.status, 429);
     let text = refused.text();
     assert!(text.contains("limits.catalog_octets_max"), "{text}");
-    bound(0);
+    set_limit(0);
     reload(&agent).await;
     assert_eq!(register("10.0.0.1").await.status, 200);
-    bound(1);
+    set_limit(1);
     reload(&agent).await;
     assert_eq!(register("10.0.0.2").await.status, 200);
-    answers(&agent, "other.node.consul A", "10.0.0.2").await;
+    wait_for_answer(&agent, "other.node.consul A", "10.0.0.2").await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_reload_bounds_the_agents_connections_of_one_address() {
+async fn reload_changes_the_rpc_connection_limit_per_client() {
     let directory = Directory::new();
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     let limit = async |count: u32| {
         let text = json!({"limits": {"rpc_max_conns_per_client": count}}).to_string();
         directory.write("limits.json", &text);
@@ -372,63 +375,64 @@ async fn a_reload_bounds_the_agents_connections_of_one_address() {
     // 0 disables the per-client limit.
     limit(0).await;
     assert!(!is_closed().await);
-    let itself = json_of(&agent, "/v1/agent/self").await;
-    assert_eq!(itself["DebugConfig"]["RPCMaxConnsPerClient"], 16_384);
+    let agent_self = get_json(&agent, "/v1/agent/self").await;
+    assert_eq!(agent_self["DebugConfig"]["RPCMaxConnsPerClient"], 16_384);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn where_few_sockets_may_be_open_one_address_leaves_places_to_others() {
+async fn low_file_limit_caps_connections_per_client() {
     let limits = "-hcl=limits { http_max_conns_per_client = 0 rpc_max_conns_per_client = 0 }";
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limits]);
     let words = ["sh", "-c", "ulimit -n 1024 && exec \"$0\" \"$@\""];
-    server.behind = words.map(str::to_owned).to_vec();
+    server.wrapper = words.map(str::to_owned).to_vec();
     server.start();
-    let bounds = async || {
-        let itself = server.get("/v1/agent/self").await.ok()?;
-        let shown = &itself["DebugConfig"];
-        let bounds = [
-            &shown["HTTPMaxConnsPerClient"],
-            &shown["RPCMaxConnsPerClient"],
+    let effective_limits = async || {
+        let agent_self = server.get("/v1/agent/self").await.ok()?;
+        let debug_config = &agent_self["DebugConfig"];
+        let effective_limits = [
+            &debug_config["HTTPMaxConnsPerClient"],
+            &debug_config["RPCMaxConnsPerClient"],
         ];
-        Some(bounds.map(Value::as_u64))
+        Some(effective_limits.map(Value::as_u64))
     };
     let expected = Some([Some(288), Some(192)]);
-    eventually(async || bounds().await == expected).await;
+    eventually(async || effective_limits().await == expected).await;
     // Startup log lines follow the banner, and HTTP responds before the banner is printed.
-    let told = "256 of agents and servers, 384 connections over HTTP and 128 over DNS; LimitNOFILE";
-    eventually(async || server.log().contains(told)).await;
+    let message =
+        "256 of agents and servers, 384 connections over HTTP and 128 over DNS; LimitNOFILE";
+    eventually(async || server.log().contains(message)).await;
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
-    assert_eq!(bounds().await, expected);
+    assert_eq!(effective_limits().await, expected);
 }
 
 #[tokio::test]
-async fn a_reload_outlives_the_request_that_asked_for_it() {
+async fn reload_completes_after_the_client_disconnects() {
     let directory = Directory::new();
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     directory.write("web.json", &service("web", 80));
     let mut connection = Connection::open(agent.http_address()).await;
     let request = "PUT /v1/agent/reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
     assert!(connection.send(request.as_bytes()).await);
     drop(connection);
-    answers(&agent, "web.service.consul SRV", " 80 ").await;
+    wait_for_answer(&agent, "web.service.consul SRV", " 80 ").await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn reloads_at_the_same_time_follow_one_another() {
+async fn concurrent_reloads_are_serialised() {
     let directory = Directory::new();
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     for round in 1..=5 {
         directory.write("web.json", &service("web", round));
         tokio::join!(reload(&agent), reload(&agent), reload(&agent));
-        answers(&agent, "web.service.consul SRV", &format!(" {round} ")).await;
+        wait_for_answer(&agent, "web.service.consul SRV", &format!(" {round} ")).await;
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn programs_of_files_run_where_those_of_others_do_not() {
+async fn local_script_checks_run_while_remote_ones_are_rejected() {
     let directory = Directory::new();
     let defined =
         r#"{"id": "c", "name": "c", "args": ["/bin/sh", "-c", "echo alive"], "interval": "1s"}"#;
@@ -436,7 +440,7 @@ async fn programs_of_files_run_where_those_of_others_do_not() {
         "c.json",
         &format!(r#"{{"enable_local_script_checks": true, "check": {defined}}}"#),
     );
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     eventually(async || check(&agent, "c").await == ("passing".into(), "alive\n".into())).await;
     let reply = put(
         agent.http_address(),
@@ -449,7 +453,7 @@ async fn programs_of_files_run_where_those_of_others_do_not() {
 }
 
 /// Returns a service file whose HTTP check targets `address`.
-fn checked(address: std::net::SocketAddr) -> String {
+fn service_file_checking(address: std::net::SocketAddr) -> String {
     TUTORIAL
         .replace(
             "http://127.0.0.1:5050/health",
@@ -460,19 +464,19 @@ fn checked(address: std::net::SocketAddr) -> String {
 }
 
 #[tokio::test]
-async fn dns_follows_the_check_of_a_service_file() {
+async fn dns_reflects_the_check_in_a_service_file() {
     let directory = Directory::new();
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     // The agent's own API is the check target: first a path that returns 404, then a valid one.
     let address = agent.http_address();
-    directory.write("hello.json", &checked(address));
+    directory.write("hello.json", &service_file_checking(address));
     reload(&agent).await;
     eventually(async || check(&agent, "service:hello1").await.1.contains("404")).await;
-    answers(&agent, "hello.service.consul SRV", "ANSWER: 0").await;
-    let text = checked(address).replace("/health\"", "/v1/status/leader\"");
+    wait_for_answer(&agent, "hello.service.consul SRV", "ANSWER: 0").await;
+    let text = service_file_checking(address).replace("/health\"", "/v1/status/leader\"");
     directory.write("hello.json", &text);
     reload(&agent).await;
-    answers(
+    wait_for_answer(
         &agent,
         "hello.service.consul SRV",
         "5050 7f000001.addr.dc1.consul.",

@@ -11,15 +11,15 @@ use crate::support::http::get;
 use crate::support::node::Node;
 
 /// Builds a gossiped user event with these fields and an ID that ends in `number`.
-fn told(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
+fn user_event(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
     let mut payload = Vec::new();
     let mut writer = Writer::new(&mut payload);
     writer.map(fields.len() + 3);
     for (key, value) in [("ID", &*id(number)), ("n", name)].iter().chain(fields) {
-        writer.text(key);
-        writer.text(value);
+        writer.string(key);
+        writer.string(value);
     }
-    writer.text("v");
+    writer.string("v");
     writer.unsigned(1_u8);
     UserEvent {
         time: u64::from(number),
@@ -34,8 +34,8 @@ fn id(number: u8) -> String {
 }
 
 impl Node {
-    fn tell(&self, event: UserEvent) {
-        assert_eq!(self.tell.send(event).unwrap(), 1);
+    fn deliver(&self, event: UserEvent) {
+        assert_eq!(self.event_sender.send(event).unwrap(), 1);
     }
 
     /// Waits until the newest listed event is `last`, and returns the names of all listed events.
@@ -60,8 +60,8 @@ async fn events_are_listed_with_the_index_of_the_newest() {
     let empty = node.get("/v1/event/list").await;
     assert_eq!((empty.text().as_str(), empty.index()), ("[]", 1));
     assert_eq!(empty.header("X-Consul-KnownLeader"), None);
-    node.tell(told(5, "deploy", &[("p", "now"), ("nf", "^n")]));
-    node.tell(told(6, "drain", &[]));
+    node.deliver(user_event(5, "deploy", &[("p", "now"), ("nf", "^n")]));
+    node.deliver(user_event(6, "drain", &[]));
     assert_eq!(node.events_until("drain").await, ["deploy", "drain"]);
     let both = node.get("/v1/event/list").await;
     assert_eq!(both.index(), 6);
@@ -81,43 +81,43 @@ async fn events_are_listed_with_the_index_of_the_newest() {
 }
 
 #[tokio::test]
-async fn only_events_for_this_agent_are_kept() {
+async fn only_events_matching_this_agent_are_retained() {
     let node = Node::start().await;
     node.register(json!({"Name": "web", "ID": "w1", "Tags": ["v1"]}))
         .await;
-    let mut broken = told(20, "broken", &[]);
+    let mut broken = user_event(20, "broken", &[]);
     broken.payload.truncate(9);
-    let mut foreign = told(21, "foreign", &[]);
+    let mut foreign = user_event(21, "foreign", &[]);
     foreign.name = "foreign".to_owned();
-    let mut nameless = told(22, "nameless", &[]);
+    let mut nameless = user_event(22, "nameless", &[]);
     nameless.payload = vec![0x80];
     for event in [
-        told(1, "node", &[("nf", "n1")]),
-        told(2, "other-node", &[("nf", "n2")]),
-        told(3, "service", &[("sf", "^web$")]),
-        told(4, "other-service", &[("sf", "db")]),
-        told(5, "tag", &[("sf", "w"), ("tf", "v[0-9]")]),
-        told(6, "other-tag", &[("sf", "w"), ("tf", "v2")]),
-        told(7, "unclear", &[("nf", "[")]),
-        told(8, "_rexec", &[]),
+        user_event(1, "node", &[("nf", "n1")]),
+        user_event(2, "other-node", &[("nf", "n2")]),
+        user_event(3, "service", &[("sf", "^web$")]),
+        user_event(4, "other-service", &[("sf", "db")]),
+        user_event(5, "tag", &[("sf", "w"), ("tf", "v[0-9]")]),
+        user_event(6, "other-tag", &[("sf", "w"), ("tf", "v2")]),
+        user_event(7, "unclear", &[("nf", "[")]),
+        user_event(8, "_rexec", &[]),
         broken,
         foreign,
         nameless,
-        told(9, "last", &[]),
+        user_event(9, "last", &[]),
     ] {
-        node.tell(event);
+        node.deliver(event);
     }
-    let kept = node.events_until("last").await;
-    assert_eq!(kept, ["node", "service", "tag", "last"]);
+    let retained = node.events_until("last").await;
+    assert_eq!(retained, ["node", "service", "tag", "last"]);
 }
 
 #[tokio::test]
-async fn a_read_waits_while_its_index_is_that_of_the_newest_event() {
+async fn event_list_blocks_while_index_matches_the_newest_event() {
     let node = Node::start().await;
     let address = node.address;
     // The index of a list without events is 1.
     let waiting = get(address, "/v1/event/list?index=1");
-    let (first, ()) = tokio::join!(waiting, async { node.tell(told(9, "one", &[])) });
+    let (first, ()) = tokio::join!(waiting, async { node.deliver(user_event(9, "one", &[])) });
     assert_eq!(
         (first.json()[0]["Name"].clone(), first.index()),
         (json!("one"), 9)
@@ -125,9 +125,9 @@ async fn a_read_waits_while_its_index_is_that_of_the_newest_event() {
     // An event with another name does not wake the query, and indexes are not monotonic.
     let waiting = get(address, "/v1/event/list?name=one&index=9");
     let (second, ()) = tokio::join!(waiting, async {
-        node.tell(told(200, "two", &[]));
+        node.deliver(user_event(200, "two", &[]));
         node.events_until("two").await;
-        node.tell(told(3, "one", &[]));
+        node.deliver(user_event(3, "one", &[]));
     });
     assert_eq!(
         (second.json()[1]["LTime"].clone(), second.index()),
@@ -149,7 +149,7 @@ async fn a_read_waits_while_its_index_is_that_of_the_newest_event() {
 }
 
 #[tokio::test]
-async fn bad_events_are_the_fault_of_who_sends_them() {
+async fn invalid_events_are_rejected_with_400() {
     let node = Node::start().await;
     let long = "x".repeat(600);
     for (path, body, text) in [
@@ -185,7 +185,7 @@ async fn bad_events_are_the_fault_of_who_sends_them() {
 }
 
 #[tokio::test]
-async fn paths_have_their_methods() {
+async fn wrong_method_returns_405_with_allow_header() {
     let node = Node::start().await;
     for (reply, allow) in [
         (node.put("/v1/event/list", "").await, "OPTIONS,GET"),
@@ -199,13 +199,13 @@ async fn paths_have_their_methods() {
 }
 
 #[tokio::test]
-async fn the_agents_of_a_datacenter_hear_of_each_election() {
-    let client = TestAgent::with(r#"{"server": false}"#).await;
+async fn agents_receive_new_leader_events() {
+    let client = TestAgent::with_config(r#"{"server": false}"#).await;
     let mut events = client.lan_events();
     let join = format!(r#"{{"start_join": ["{}"]}}"#, client.lan());
     let server = TestAgent::try_named("n2", &join).await.unwrap();
-    let heard = tokio::time::timeout(std::time::Duration::from_secs(10), events.recv()).await;
-    let event = heard.expect("the event arrives in time").unwrap();
+    let received = tokio::time::timeout(std::time::Duration::from_secs(10), events.recv()).await;
+    let event = received.expect("the event arrives in time").unwrap();
     assert_eq!(event.name, "consul:new-leader");
     assert_eq!(event.payload, b"n2");
     server.stop().await;
@@ -214,8 +214,8 @@ async fn the_agents_of_a_datacenter_hear_of_each_election() {
 
 /// A new leader's state may differ from the old leader's.
 #[tokio::test]
-async fn an_agent_writes_what_the_catalog_lacks_after_an_election() {
-    let agent = TestAgent::settled().await;
+async fn agent_resyncs_its_services_after_an_election() {
+    let agent = TestAgent::start_registered().await;
     agent.register(json!({"Name": "web", "Port": 80})).await;
     let instances = async || {
         let rows = get(agent.http_address(), "/v1/catalog/service/web").await;
@@ -225,7 +225,7 @@ async fn an_agent_writes_what_the_catalog_lacks_after_an_election() {
     let lost = json!({"Node": "n1", "ServiceID": "web"});
     agent.put("/v1/catalog/deregister", lost).await;
     assert_eq!(instances().await, 0);
-    agent.tell_of_an_election().await;
+    agent.fire_new_leader_event().await;
     eventually(async || instances().await == 1).await;
     agent.stop().await;
 }

@@ -9,21 +9,21 @@ use tokio::task::JoinSet;
 
 use herald_testkit::Directory;
 
-use crate::cli::agent::Running;
+use crate::cli::agent::AgentProcess;
 use crate::cli::program;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
-async fn start(program: &Path, directory: &Directory) -> (Running, SocketAddr) {
+async fn start(program: &Path, directory: &Directory) -> (AgentProcess, SocketAddr) {
     let data_dir = format!("-data-dir={}", directory.0.join("data").display());
     let arguments = ["-bind=127.0.0.1", &data_dir];
-    let running = Running::start(program, &arguments).await;
+    let running = AgentProcess::start(program, &arguments).await;
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, running.ports().0));
     (running, http)
 }
 
 /// Kills the agent without a clean shutdown.
-async fn kill(mut running: Running) {
+async fn kill(mut running: AgentProcess) {
     running.child.kill().await.unwrap();
 }
 
@@ -34,7 +34,7 @@ async fn names(http: SocketAddr) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn services_come_back_with_what_their_checks_said() {
+async fn services_and_check_results_survive_a_restart() {
     let directory = Directory::new();
     let (agent, http) = start(program(), &directory).await;
     let body = json!({
@@ -53,8 +53,13 @@ async fn services_come_back_with_what_their_checks_said() {
         assert_eq!(put(http, &path, &body).await.status, 200, "{path}");
     }
     let before = get(http, "/v1/agent/service/web-1").await.json();
-    let kept = directory.0.join("data/local/checks");
-    eventually(async || std::fs::read_to_string(&kept).unwrap().contains("well")).await;
+    let checks_file = directory.0.join("data/local/checks");
+    eventually(async || {
+        std::fs::read_to_string(&checks_file)
+            .unwrap()
+            .contains("well")
+    })
+    .await;
     kill(agent).await;
 
     let (agent, http) = start(program(), &directory).await;
@@ -69,7 +74,7 @@ async fn services_come_back_with_what_their_checks_said() {
 }
 
 #[tokio::test]
-async fn a_report_that_was_acknowledged_right_before_a_kill_is_back() {
+async fn acknowledged_ttl_update_survives_a_kill() {
     let directory = Directory::new();
     let (mut agent, mut http) = start(program(), &directory).await;
     let body = json!({"Name": "web", "Check": {"TTL": "1h"}}).to_string();
@@ -92,35 +97,35 @@ async fn a_report_that_was_acknowledged_right_before_a_kill_is_back() {
 }
 
 #[tokio::test]
-async fn the_log_says_which_registrations_and_reports_are_refused() {
+async fn rejected_registrations_and_ttl_updates_are_logged() {
     let directory = Directory::new();
     let (mut agent, http) = start(program(), &directory).await;
     let body = json!({"ID": "web-1", "Name": "web", "Address": "http://localhost"});
-    let refused = put(http, "/v1/agent/service/register", &body.to_string()).await;
-    assert_eq!(refused.status, 400);
+    let rejected = put(http, "/v1/agent/service/register", &body.to_string()).await;
+    assert_eq!(rejected.status, 400);
     agent
-        .line_with(&["WARN", "service \"web-1\" by 127.0.0.1:", "it is a URL"])
+        .wait_for_line(&["WARN", "service \"web-1\" by 127.0.0.1:", "it is a URL"])
         .await;
-    let refused = put(http, "/v1/agent/check/pass/service:web-1", "").await;
-    assert_eq!(refused.status, 404);
+    let rejected = put(http, "/v1/agent/check/pass/service:web-1", "").await;
+    assert_eq!(rejected.status, 404);
     agent
-        .line_with(&[
+        .wait_for_line(&[
             "WARN",
             "check \"service:web-1\" by 127.0.0.1:",
             "Unknown check ID",
         ])
         .await;
     let body = json!({"Node": "n9", "Address": "10.0.0.9:80"});
-    let refused = put(http, "/v1/catalog/register", &body.to_string()).await;
-    assert_eq!(refused.status, 400);
+    let rejected = put(http, "/v1/catalog/register", &body.to_string()).await;
+    assert_eq!(rejected.status, 400);
     agent
-        .line_with(&["WARN", "node \"n9\" by 127.0.0.1:", "field Address"])
+        .wait_for_line(&["WARN", "node \"n9\" by 127.0.0.1:", "field Address"])
         .await;
     kill(agent).await;
 }
 
 #[tokio::test]
-async fn every_registration_that_was_acknowledged_before_a_kill_is_back() {
+async fn acknowledged_registrations_survive_a_kill() {
     const CLIENTS: usize = 16;
     let directory = Directory::new();
     let (agent, http) = start(program(), &directory).await;
@@ -132,8 +137,8 @@ async fn every_registration_that_was_acknowledged_before_a_kill_is_back() {
                 let id = format!("s-{client}-{number}");
                 let body = json!({"ID": id, "Name": "web", "Check": {"TTL": "1h"}});
                 let path = "/v1/agent/service/register";
-                let asked = put_until_killed(http, path, &body.to_string()).await;
-                if asked != Some(200) {
+                let status = put_until_killed(http, path, &body.to_string()).await;
+                if status != Some(200) {
                     break;
                 }
                 acknowledged.push(id);
@@ -147,14 +152,14 @@ async fn every_registration_that_was_acknowledged_before_a_kill_is_back() {
     assert!(acknowledged.len() > CLIENTS);
 
     let (agent, http) = start(program(), &directory).await;
-    let back = names(http).await;
+    let restored = names(http).await;
     let lost: Vec<_> = acknowledged
         .iter()
-        .filter(|id| !back.contains(id))
+        .filter(|id| !restored.contains(id))
         .collect();
     assert!(lost.is_empty(), "lost {lost:?} of {}", acknowledged.len());
     let checks = get(http, "/v1/agent/checks").await.json();
-    assert_eq!(checks.as_object().unwrap().len(), back.len());
+    assert_eq!(checks.as_object().unwrap().len(), restored.len());
     kill(agent).await;
 }
 
@@ -167,14 +172,14 @@ async fn put_until_killed(http: SocketAddr, path: &str, body: &str) -> Option<u1
         "PUT {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.ok()?;
-    let answer = String::from_utf8_lossy(&answer);
-    answer.split_whitespace().nth(1)?.parse().ok()
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.ok()?;
+    let response = String::from_utf8_lossy(&response);
+    response.split_whitespace().nth(1)?.parse().ok()
 }
 
 #[tokio::test]
-async fn what_the_disk_does_not_take_is_refused_and_changes_nothing() {
+async fn registration_fails_without_effect_when_the_disk_is_full() {
     let directory = Directory::new();
     // Limit files to 64 KiB, and ignore SIGXFSZ so that a larger write fails instead of killing the
     // agent.
@@ -186,45 +191,45 @@ async fn what_the_disk_does_not_take_is_refused_and_changes_nothing() {
     std::fs::set_permissions(&limited, std::fs::Permissions::from_mode(0o755)).unwrap();
     let (agent, http) = start(&limited, &directory).await;
     let tag = "x".repeat(8_000);
-    let (mut taken, mut refused) = (Vec::new(), None);
+    let (mut accepted, mut rejected) = (Vec::new(), None);
     for number in 0..40 {
         let id = format!("web-{number:02}");
         let body = json!({"ID": id, "Name": "web", "Tags": [tag]});
-        let answer = put(http, "/v1/agent/service/register", &body.to_string()).await;
-        if answer.status != 200 {
-            refused = Some((id, answer));
+        let response = put(http, "/v1/agent/service/register", &body.to_string()).await;
+        if response.status != 200 {
+            rejected = Some((id, response));
             break;
         }
-        taken.push(id);
+        accepted.push(id);
     }
-    let (id, answer) = refused.expect("the file eventually fills up");
-    assert_eq!(answer.status, 500);
-    let text = answer.text();
+    let (id, response) = rejected.expect("the file eventually fills up");
+    assert_eq!(response.status, 500);
+    let text = response.text();
     assert!(
         text.contains("cannot be kept") && text.contains("local/registrations"),
         "{text}"
     );
-    assert!(taken.len() > 2);
-    assert_eq!(names(http).await, taken);
+    assert!(accepted.len() > 2);
+    assert_eq!(names(http).await, accepted);
     // A registration that fits still succeeds, and so does a deregistration.
     let small = put(http, "/v1/agent/service/register", r#"{"Name": "z"}"#).await;
     assert_eq!(small.status, 200, "{}", small.text());
-    let path = format!("/v1/agent/service/deregister/{}", taken[0]);
+    let path = format!("/v1/agent/service/deregister/{}", accepted[0]);
     assert_eq!(put(http, &path, "").await.status, 200);
     kill(agent).await;
 
     let (agent, http) = start(program(), &directory).await;
-    let mut expected = taken.split_off(1);
+    let mut expected = accepted.split_off(1);
     expected.push("z".to_owned());
     assert_eq!(names(http).await, expected);
     let body = json!({"ID": id, "Name": "web", "Tags": [tag]});
-    let answer = put(http, "/v1/agent/service/register", &body.to_string()).await;
-    assert_eq!(answer.status, 200);
+    let response = put(http, "/v1/agent/service/register", &body.to_string()).await;
+    assert_eq!(response.status, 200);
     kill(agent).await;
 }
 
 #[tokio::test]
-async fn a_damaged_entry_keeps_nobody_from_starting() {
+async fn corrupt_journal_entry_does_not_prevent_startup() {
     let directory = Directory::new();
     let (agent, http) = start(program(), &directory).await;
     for name in ["one", "two", "three"] {
@@ -264,25 +269,25 @@ async fn a_second_agent_on_the_same_directory_does_not_start() {
         &data_dir,
     ])
     .await;
-    let said = format!("{}{}", second.out, second.err);
+    let output = format!("{}{}", second.out, second.err);
     assert!(
-        second.code == 1 && said.contains("is in use by another agent"),
-        "{said}"
+        second.code == 1 && output.contains("is in use by another agent"),
+        "{output}"
     );
     assert!(names(http).await.is_empty());
     kill(agent).await;
 }
 
 #[tokio::test]
-async fn who_cannot_have_its_directory_never_becomes_a_member() {
+async fn data_dir_errors_are_reported_before_joining_gossip() {
     // If the agent started gossip first, it would fail on this port instead of on the directory.
-    let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let port = format!("-serf-lan-port={}", taken.local_addr().unwrap().port());
+    let accepted = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let port = format!("-serf-lan-port={}", accepted.local_addr().unwrap().port());
     for kind in [&[][..], &["-server", "-bootstrap"]] {
         let directory = Directory::new();
         let data_dir = format!("-data-dir={}", directory.0.join("data").display());
         let arguments = [&["-bind=127.0.0.1", &data_dir][..], kind].concat();
-        let refused = async || {
+        let rejected = async || {
             let ports = [
                 "-dns-port=0",
                 "-http-port=0",
@@ -294,29 +299,29 @@ async fn who_cannot_have_its_directory_never_becomes_a_member() {
             assert_eq!(finished.code, 1);
             format!("{}{}", finished.out, finished.err)
         };
-        let agent = Running::start(program(), &arguments).await;
-        let said = refused().await;
-        assert!(said.contains("is in use by another"), "{said}");
+        let agent = AgentProcess::start(program(), &arguments).await;
+        let output = rejected().await;
+        assert!(output.contains("is in use by another"), "{output}");
         kill(agent).await;
         if !kind.is_empty() {
             let log = directory.0.join("data/raft/log.redb");
             std::fs::write(&log, "nothing of the kind").unwrap();
-            let said = refused().await;
+            let output = rejected().await;
             assert!(
-                said.contains("log.redb") && said.contains("damaged"),
-                "{said}"
+                output.contains("log.redb") && output.contains("damaged"),
+                "{output}"
             );
         }
     }
 }
 
-mod deregistration_at_the_catalog {
+mod catalog_deregistration {
     use super::*;
     use crate::support::agent::TestAgent;
 
     #[tokio::test]
-    async fn the_answer_names_the_agent_that_brings_it_back() {
-        let agent = TestAgent::settled().await;
+    async fn response_names_the_agent_that_will_reregister_the_entry() {
+        let agent = TestAgent::start_registered().await;
         agent
             .register(json!({"Name": "web", "Check": {"TTL": "1h"}}))
             .await;
@@ -326,9 +331,9 @@ mod deregistration_at_the_catalog {
             json!({"Node": "n1", "CheckID": "service:web"}),
             json!({"Node": "n1", "ServiceID": "web"}),
         ] {
-            let answer = put(http, path, &body.to_string()).await;
-            assert_eq!((answer.status, answer.text().trim()), (200, "true"));
-            assert_eq!(answer.header("X-Herald-Owner"), Some("n1"), "{body}");
+            let response = put(http, path, &body.to_string()).await;
+            assert_eq!((response.status, response.text().trim()), (200, "true"));
+            assert_eq!(response.header("X-Herald-Owner"), Some("n1"), "{body}");
         }
         // These entries do not exist, or have no agent that could register them again.
         agent
@@ -339,9 +344,9 @@ mod deregistration_at_the_catalog {
             json!({"Node": "nowhere"}),
             json!({"Node": "dark"}),
         ] {
-            let answer = put(http, path, &body.to_string()).await;
-            assert_eq!((answer.status, answer.text().trim()), (200, "true"));
-            assert_eq!(answer.header("X-Herald-Owner"), None, "{body}");
+            let response = put(http, path, &body.to_string()).await;
+            assert_eq!((response.status, response.text().trim()), (200, "true"));
+            assert_eq!(response.header("X-Herald-Owner"), None, "{body}");
         }
         agent.stop().await;
     }

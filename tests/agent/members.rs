@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use herald_testkit::Directory;
 
-use crate::cli::agent::Running;
+use crate::cli::agent::AgentProcess;
 use crate::cli::{program, signal};
 use crate::gossip::{setup, tags};
 use crate::support::agent::TestAgent;
@@ -19,8 +19,8 @@ const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="]
 
 /// Returns the name and status of each member, sorted by name.
 async fn members(agent: &TestAgent, path: &str) -> Vec<String> {
-    let shown = get(agent.http_address(), path).await.json();
-    let members = shown.as_array().unwrap().iter();
+    let listed = get(agent.http_address(), path).await.json();
+    let members = listed.as_array().unwrap().iter();
     let mut members: Vec<String> = members
         .map(|member| format!("{} {}", member["Name"].as_str().unwrap(), member["Status"]))
         .collect();
@@ -33,7 +33,7 @@ async fn lan(agent: &TestAgent) -> Vec<String> {
 }
 
 /// Starts a client agent process that joins `agent` with `-retry-join`.
-async fn client(agent: &TestAgent, data: &Path, further: &[&str]) -> Running {
+async fn client(agent: &TestAgent, data: &Path, extra: &[&str]) -> AgentProcess {
     let join = format!("-retry-join={}", agent.lan());
     let arguments = [
         "-node=c1",
@@ -43,11 +43,11 @@ async fn client(agent: &TestAgent, data: &Path, further: &[&str]) -> Running {
         data.to_str().unwrap(),
         &join,
     ];
-    Running::start(program(), &[&arguments[..], further].concat()).await
+    AgentProcess::start(program(), &[&arguments[..], extra].concat()).await
 }
 
 #[tokio::test]
-async fn servers_that_join_in_their_datacenter_are_together_between_datacenters_too() {
+async fn servers_joined_on_the_lan_also_join_on_the_wan() {
     let first = TestAgent::start().await;
     let join = format!(r#"{{"start_join": ["{}"]}}"#, first.lan());
     let second = TestAgent::try_named("n2", &join).await.unwrap();
@@ -58,17 +58,17 @@ async fn servers_that_join_in_their_datacenter_are_together_between_datacenters_
         let both = ["n1.dc1 1", "n2.dc1 1"];
         eventually(async || members(agent, "/v1/agent/members?wan=1").await == both).await;
     }
-    let itself = get(second.http_address(), "/v1/agent/self").await.json();
-    assert_eq!(itself["Stats"]["serf_lan"]["members"], "2");
-    assert_eq!(itself["Stats"]["serf_wan"]["members"], "2");
+    let agent_self = get(second.http_address(), "/v1/agent/self").await.json();
+    assert_eq!(agent_self["Stats"]["serf_lan"]["members"], "2");
+    assert_eq!(agent_self["Stats"]["serf_wan"]["members"], "2");
     second.stop().await;
     first.stop().await;
 }
 
 #[tokio::test]
-async fn names_of_other_datacenters_are_answered_and_those_of_unknown_ones_do_not_exist() {
+async fn remote_datacenter_names_resolve_and_unknown_ones_are_nxdomain() {
     let first = TestAgent::start().await;
-    let code = async |name: &str| first.ask(&format!("{name}.consul A")).await.code();
+    let code = async |name: &str| first.query(&format!("{name}.consul A")).await.code();
     assert_eq!(code("n2.node.dc2").await, ResponseCode::NXDomain);
     let join = format!(
         r#"{{"datacenter": "dc2", "start_join_wan": ["{}"]}}"#,
@@ -83,9 +83,13 @@ async fn names_of_other_datacenters_are_answered_and_those_of_unknown_ones_do_no
 }
 
 #[tokio::test]
-async fn a_start_fails_where_nobody_of_those_to_join_is_reached() {
+async fn startup_fails_if_no_join_target_is_reachable() {
     let join = r#"{"start_join": ["127.0.0.1:1"]}"#;
-    let error = TestAgent::try_with(join).await.err().unwrap().to_string();
+    let error = TestAgent::try_with_config(join)
+        .await
+        .err()
+        .unwrap()
+        .to_string();
     let start = "cannot join the LAN pool: 127.0.0.1:1: ";
     assert!(
         error.starts_with(start) && error.contains("connection refused"),
@@ -94,7 +98,7 @@ async fn a_start_fails_where_nobody_of_those_to_join_is_reached() {
 }
 
 #[tokio::test]
-async fn an_agent_that_has_tried_to_join_as_often_as_it_may_ends() {
+async fn agent_exits_after_retry_max_failed_joins() {
     let directory = Directory::new();
     let data = directory.0.to_str().unwrap();
     let arguments = [
@@ -105,8 +109,8 @@ async fn an_agent_that_has_tried_to_join_as_often_as_it_may_ends() {
         "-retry-interval=100ms",
         "-retry-max=2",
     ];
-    let agent = Running::start(program(), &arguments).await;
-    let (code, _, lines) = agent.ended().await;
+    let agent = AgentProcess::start(program(), &arguments).await;
+    let (code, _, lines) = agent.wait_for_exit().await;
     assert_eq!(code, 1);
     let reason = "cannot join the LAN pool: no agent joined in 2 attempts, the last one: ";
     let named = |line: &String| line.contains("[ERROR] agent: ") && line.contains(reason);
@@ -114,7 +118,7 @@ async fn an_agent_that_has_tried_to_join_as_often_as_it_may_ends() {
 }
 
 #[tokio::test]
-async fn a_client_agent_finds_servers_that_took_the_place_of_all_that_it_knew() {
+async fn client_rejoins_after_all_known_servers_are_replaced() {
     let (first, directory) = (TestAgent::start().await, Directory::new());
     let later = std::net::TcpListener::bind("127.0.0.1:0");
     let later = later.unwrap().local_addr().unwrap();
@@ -122,12 +126,12 @@ async fn a_client_agent_finds_servers_that_took_the_place_of_all_that_it_knew() 
     let timing = r#"{"gossip_lan": {"probe_interval": "100ms", "probe_timeout": "100ms"}}"#;
     let timing = directory.write("timing.json", timing);
     let join = format!("-retry-join={later}");
-    let further = ["-config-file", timing.to_str().unwrap(), &join];
-    let mut running = client(&first, &directory.0, &further).await;
+    let extra = ["-config-file", timing.to_str().unwrap(), &join];
+    let mut running = client(&first, &directory.0, &extra).await;
     eventually(async || lan(&first).await == ["c1 1", "n1 1"]).await;
     first.stop().await;
     let port = format!("-serf-lan-port={}", later.port());
-    let mut second = Running::start(program(), &["-dev", "-node=n2", &port]).await;
+    let mut second = AgentProcess::start(program(), &["-dev", "-node=n2", &port]).await;
     let address = ([127, 0, 0, 1], second.ports().0).into();
     eventually(async || {
         let members = get(address, "/v1/agent/members").await.json();
@@ -139,12 +143,12 @@ async fn a_client_agent_finds_servers_that_took_the_place_of_all_that_it_knew() 
 }
 
 #[tokio::test]
-async fn the_log_of_a_healthy_client_agent_begins_without_a_warning() {
+async fn healthy_client_agent_logs_no_warnings() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let running = client(&agent, &directory.0, &[]).await;
-    eventually(async || agent.ask("c1.node.consul A").await.data() == ["127.0.0.1"]).await;
+    eventually(async || agent.query("c1.node.consul A").await.data() == ["127.0.0.1"]).await;
     let before = running.banner.clone();
-    let (_, _, after) = running.end("TERM").await;
+    let (_, _, after) = running.stop_with("TERM").await;
     let warnings = before.iter().chain(&after);
     let warnings: Vec<_> = warnings.filter(|line| line.contains("[WARN]")).collect();
     assert!(warnings.is_empty(), "{warnings:?}");
@@ -152,15 +156,15 @@ async fn the_log_of_a_healthy_client_agent_begins_without_a_warning() {
 }
 
 #[tokio::test]
-async fn a_client_agent_takes_leave_on_a_signal_and_answers_until_it_is_gone() {
+async fn client_leaves_on_sigterm_and_serves_until_it_exits() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let running = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     signal(running.child.id().unwrap(), "TERM");
     // The other members see the leave while the client is still waiting for it to propagate.
     eventually(async || lan(&agent).await == ["c1 3", "n1 1"]).await;
-    assert_eq!(running.ask("consul SOA").await.len(), 1);
-    let (code, _, lines) = running.ended().await;
+    assert_eq!(running.query("consul SOA").await.len(), 1);
+    let (code, _, lines) = running.wait_for_exit().await;
     assert_eq!(code, 0, "{lines:?}");
     assert!(lines.contains(&"==> Gracefully shutting down agent...".to_owned()));
     assert!(lines.last().unwrap().ends_with("agent: Exit code: code=0"));
@@ -168,7 +172,7 @@ async fn a_client_agent_takes_leave_on_a_signal_and_answers_until_it_is_gone() {
 }
 
 #[tokio::test]
-async fn another_signal_ends_an_agent_that_takes_leave() {
+async fn second_signal_aborts_a_graceful_leave() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let mut running = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
@@ -180,7 +184,7 @@ async fn another_signal_ends_an_agent_that_takes_leave() {
         running.child.try_wait().unwrap().is_some()
     })
     .await;
-    let (code, _, lines) = running.ended().await;
+    let (code, _, lines) = running.wait_for_exit().await;
     assert_eq!(code, 1, "{lines:?}");
     let second = |line: &String| line.contains("Caught second signal");
     assert!(lines.iter().any(second), "{lines:?}");
@@ -188,10 +192,10 @@ async fn another_signal_ends_an_agent_that_takes_leave() {
 }
 
 #[tokio::test]
-async fn an_agent_that_is_asked_to_leave_goes_from_both_pools_and_exits_with_0() {
+async fn leave_request_leaves_both_pools_and_exits_with_0() {
     let agent = TestAgent::start().await;
     let join = format!("-join={}", agent.lan());
-    let running = Running::start(program(), &["-dev", "-node=n2", &join]).await;
+    let running = AgentProcess::start(program(), &["-dev", "-node=n2", &join]).await;
     let wan = async || members(&agent, "/v1/agent/members?wan=1").await;
     eventually(async || wan().await == ["n1.dc1 1", "n2.dc1 1"]).await;
     let address = ([127, 0, 0, 1], running.ports().0).into();
@@ -199,7 +203,7 @@ async fn an_agent_that_is_asked_to_leave_goes_from_both_pools_and_exits_with_0()
     assert_eq!((reply.status, &*reply.text()), (200, ""));
     eventually(async || wan().await == ["n1.dc1 1", "n2.dc1 3"]).await;
     eventually(async || lan(&agent).await == ["n1 1", "n2 3"]).await;
-    let (code, _, lines) = running.ended().await;
+    let (code, _, lines) = running.wait_for_exit().await;
     assert_eq!(code, 0, "{lines:?}");
     agent.stop().await;
 }
@@ -207,40 +211,40 @@ async fn an_agent_that_is_asked_to_leave_goes_from_both_pools_and_exits_with_0()
 #[tokio::test]
 async fn a_restart_keeps_id_keys_and_members() {
     let (agent, directory) = (
-        TestAgent::with(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await,
+        TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await,
         Directory::new(),
     );
-    let id = |running: &Running| {
+    let id = |running: &AgentProcess| {
         let mut lines = running.banner.iter();
         let line = lines.find(|line| line.contains("Node ID: ")).unwrap();
         line.trim().to_owned()
     };
     let encrypt = format!("-encrypt={}", KEYS[0]);
-    let stays = "-hcl=leave_on_terminate = false";
-    let running = client(&agent, &directory.0, &[&encrypt, stays]).await;
+    let no_leave = "-hcl=leave_on_terminate = false";
+    let running = client(&agent, &directory.0, &[&encrypt, no_leave]).await;
     let encrypted = |line: &String| line.contains("Encrypt: Gossip: true, ");
     assert!(running.banner.iter().any(encrypted), "{:?}", running.banner);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let first = id(&running);
-    assert_eq!(running.end("TERM").await.0, 0);
+    assert_eq!(running.stop_with("TERM").await.0, 0);
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
     // Restart without a join address, and with a key that differs from the one in its keyring.
     let other = format!("-encrypt={}", KEYS[1]);
     let data = directory.0.to_str().unwrap();
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];
-    let further = [&other, stays];
-    let again = Running::start(program(), &[&arguments[..], &further].concat()).await;
+    let extra = [&other, no_leave];
+    let again = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
     assert_eq!(id(&again), first);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let warned = |line: &String| line.contains("the LAN keyring does not hold the key");
     assert!(again.banner.iter().any(warned), "{:?}", again.banner);
-    again.end("TERM").await;
+    again.stop_with("TERM").await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn without_the_key_nobody_joins() {
-    let agent = TestAgent::with(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await;
+async fn join_fails_without_the_encryption_key() {
+    let agent = TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await;
     for keys in ["", r#""encrypt": "ZmVkY2JhOTg3NjU0MzIxMA==", "#] {
         let text = format!(r#"{{{keys}"start_join": ["{}"]}}"#, agent.lan());
         let error = TestAgent::try_named("n2", &text).await.err().unwrap();
@@ -252,21 +256,21 @@ async fn without_the_key_nobody_joins() {
 }
 
 #[tokio::test]
-async fn the_configuration_that_is_shown_has_the_pools_and_no_key() {
+async fn debug_config_shows_gossip_settings_and_hides_the_key() {
     let text = format!(r#"{{"encrypt": "{}", "retry_max": 3}}"#, KEYS[0]);
-    let agent = TestAgent::with(&text).await;
-    let itself = get(agent.http_address(), "/v1/agent/self").await;
-    assert!(!itself.text().contains(KEYS[0]));
-    let shown: &Value = &itself.json()["DebugConfig"];
-    assert_eq!(shown["EncryptKey"], "hidden");
-    assert_eq!(shown["RetryJoinMaxAttemptsLAN"], 3);
-    assert_eq!(shown["GossipLANProbeInterval"], "100ms");
+    let agent = TestAgent::with_config(&text).await;
+    let agent_self = get(agent.http_address(), "/v1/agent/self").await;
+    assert!(!agent_self.text().contains(KEYS[0]));
+    let listed: &Value = &agent_self.json()["DebugConfig"];
+    assert_eq!(listed["EncryptKey"], "hidden");
+    assert_eq!(listed["RetryJoinMaxAttemptsLAN"], 3);
+    assert_eq!(listed["GossipLANProbeInterval"], "100ms");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_ipv6_address_of_a_member_stands_in_brackets_on_the_page() {
-    let agent = TestAgent::try_with(r#"{"bind_addr": "::1", "ui": true}"#)
+async fn ui_shows_ipv6_member_addresses_in_brackets() {
+    let agent = TestAgent::try_with_config(r#"{"bind_addr": "::1", "ui": true}"#)
         .await
         .unwrap();
     let page = get(agent.http_address(), "/ui/plain").await;
@@ -278,8 +282,8 @@ async fn an_ipv6_address_of_a_member_stands_in_brackets_on_the_page() {
 /// Consul agents from 1.10 on use the streaming backend for blocking queries, which herald does not
 /// implement.
 #[tokio::test]
-async fn a_server_warns_of_agents_that_wait_for_changes_by_a_stream() {
-    let mut server = Running::start(program(), &["-dev"]).await;
+async fn server_warns_about_agents_that_use_the_streaming_backend() {
+    let mut server = AgentProcess::start(program(), &["-dev"]).await;
     let mut newer = setup("newer", 70);
     newer.config.own.tags = tags(&[
         ("role", "node"),
@@ -295,7 +299,7 @@ async fn a_server_warns_of_agents_that_wait_for_changes_by_a_stream() {
         "newer runs Consul 1.14.2",
         "use_streaming_backend = false",
     ];
-    server.line_with(&warning).await;
+    server.wait_for_line(&warning).await;
     newer.kill().await;
     server.child.kill().await.unwrap();
 }

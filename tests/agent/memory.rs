@@ -5,16 +5,16 @@ use serde_json::{Value, json};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
-use crate::support::parts::{Parts, config};
+use crate::support::in_process::{InProcessApi, config};
 
 /// Starts an agent with a small catalog limit, and returns it with a string that does not fit.
 async fn small_catalog() -> (TestAgent, String) {
-    let agent = TestAgent::with(r#"{"limits": {"catalog_octets_max": 30000}}"#).await;
+    let agent = TestAgent::with_config(r#"{"limits": {"catalog_octets_max": 30000}}"#).await;
     (agent, "x".repeat(30_000))
 }
 
 #[tokio::test]
-async fn a_full_catalog_refuses_updates_that_grow_it_but_no_change_of_status() {
+async fn full_catalog_rejects_growth_but_accepts_status_changes() {
     let (agent, long) = small_catalog().await;
     let register = async |mut body: Value| {
         (body["Node"], body["Address"]) = (json!("x"), json!("10.0.0.1"));
@@ -59,7 +59,7 @@ async fn a_full_catalog_refuses_updates_that_grow_it_but_no_change_of_status() {
 }
 
 #[tokio::test]
-async fn a_status_reaches_a_full_catalog_while_its_service_waits_for_room() {
+async fn check_status_syncs_to_a_full_catalog_while_its_service_update_is_rejected() {
     let (agent, long) = small_catalog().await;
     let service = |tag: &str| json!({"Name": "web", "Tags": [tag], "Check": {"TTL": "1h", "Status": "passing"}});
     let stored = async || {
@@ -82,35 +82,35 @@ async fn a_status_reaches_a_full_catalog_while_its_service_waits_for_room() {
 }
 
 #[tokio::test]
-async fn responses_that_nobody_reads_take_bounded_memory() {
+async fn unread_responses_use_bounded_memory() {
     let mut config = config();
     config.max_response_bytes = 2 << 20;
-    let parts = Parts::start_with(config, false).await;
+    let api = InProcessApi::start_with(config, false).await;
     // In total, more than both sockets can buffer.
     let value = "v".repeat(524_288);
     for key in 0..16 {
-        put(parts.address, &format!("/v1/kv/{key}"), &value).await;
+        put(api.address, &format!("/v1/kv/{key}"), &value).await;
     }
-    let mut idle = Connection::open(parts.address).await;
+    let mut idle = Connection::open(api.address).await;
     idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await;
     // Encoding 8 MiB takes an unoptimised build many seconds on a busy machine.
-    crate::support::cluster::within(async || idle.has_answer()).await;
+    crate::support::cluster::wait_until(async || idle.has_response()).await;
 
-    let refused = get(parts.address, "/v1/kv/0?raw").await;
+    let rejected = get(api.address, "/v1/kv/0?raw").await;
     assert_eq!(
-        (refused.status, refused.header("Retry-After")),
+        (rejected.status, rejected.header("Retry-After")),
         (503, Some("1"))
     );
-    assert_eq!(get(parts.address, "/v1/kv/?keys").await.status, 200);
+    assert_eq!(get(api.address, "/v1/kv/?keys").await.status, 200);
     for (verb, outcome) in [("get", "has succeeded"), ("delete", "was applied")] {
         let operations =
             json!([{"KV": {"Verb": "get", "Key": "0"}}, {"KV": {"Verb": verb, "Key": "1"}}]);
-        let refused = put(parts.address, "/v1/txn", &operations.to_string()).await;
-        assert_eq!(refused.status, 500);
-        assert!(refused.text().contains(outcome), "{}", refused.text());
+        let rejected = put(api.address, "/v1/txn", &operations.to_string()).await;
+        assert_eq!(rejected.status, 500);
+        assert!(rejected.text().contains(outcome), "{}", rejected.text());
     }
 
     drop(idle);
-    eventually(async || get(parts.address, "/v1/kv/0?raw").await.status == 200).await;
+    eventually(async || get(api.address, "/v1/kv/0?raw").await.status == 200).await;
 }

@@ -5,14 +5,14 @@ use serde_json::json;
 
 use herald_testkit::Directory;
 
-use crate::cli::agent::Running;
+use crate::cli::agent::AgentProcess;
 use crate::cli::program;
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
 
 /// Starts a client agent `c1` at `ip`, with `data` as its data directory and one service.
-async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -> Running {
+async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -> AgentProcess {
     let services = json!({"services": [{"name": service, "port": 80}]});
     let file = data.write("agent.json", &services.to_string());
     let (bind, join) = (
@@ -29,45 +29,45 @@ async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -
         "-config-file",
         file.to_str().unwrap(),
     ];
-    Running::start(program(), &arguments).await
+    AgentProcess::start(program(), &arguments).await
 }
 
 /// Waits until `web` resolves to `ip` only.
-async fn web_is_at(server: &TestAgent, ip: &str) {
-    eventually(async || server.ask("web.service.consul A").await.data() == [ip]).await;
+async fn wait_for_web_at(server: &TestAgent, ip: &str) {
+    eventually(async || server.query("web.service.consul A").await.data() == [ip]).await;
 }
 
 #[tokio::test]
-async fn an_agent_that_was_killed_and_comes_back_elsewhere_is_answered_there_at_once() {
+async fn killed_agent_that_returns_at_a_new_address_resolves_immediately() {
     let (server, data) = (TestAgent::start().await, Directory::new());
     let mut first = client(&server, "127.0.0.2", &data, "web").await;
-    web_is_at(&server, "127.0.0.2").await;
+    wait_for_web_at(&server, "127.0.0.2").await;
     first.child.kill().await.unwrap();
     let mut again = client(&server, "127.0.0.3", &data, "web").await;
-    web_is_at(&server, "127.0.0.3").await;
+    wait_for_web_at(&server, "127.0.0.3").await;
     again.child.kill().await.unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
-async fn another_machine_under_the_name_of_a_dead_one_is_answered_at_once() {
+async fn replacement_for_a_dead_node_resolves_immediately() {
     let server = TestAgent::start().await;
     let (old, new) = (Directory::new(), Directory::new());
     let mut first = client(&server, "127.0.0.2", &old, "web").await;
-    web_is_at(&server, "127.0.0.2").await;
+    wait_for_web_at(&server, "127.0.0.2").await;
     first.child.kill().await.unwrap();
     let mut second = client(&server, "127.0.0.3", &new, "web").await;
-    web_is_at(&server, "127.0.0.3").await;
+    wait_for_web_at(&server, "127.0.0.3").await;
     second.child.kill().await.unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_catalog() {
+async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
     let server = TestAgent::start().await;
     let (one, other) = (Directory::new(), Directory::new());
     let mut first = client(&server, "127.0.0.2", &one, "web").await;
-    web_is_at(&server, "127.0.0.2").await;
+    wait_for_web_at(&server, "127.0.0.2").await;
     let mut second = client(&server, "127.0.0.3", &other, "intruder").await;
     let addresses = [
         format!("127.0.0.2:{}", first.port("LAN")),
@@ -77,8 +77,8 @@ async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_cat
     // services.
     let both = ["uses the name c1", &addresses[0], &addresses[1]];
     let refused = ["syncing to the catalog failed", "is reserved by node"];
-    first.lines_with(&[&both]).await;
-    second.lines_with(&[&both, &refused]).await;
+    first.wait_for_lines(&[&both]).await;
+    second.wait_for_lines(&[&both, &refused]).await;
     let services = async || {
         let services = get(server.http_address(), "/v1/catalog/node/c1").await;
         let services = services.json()["Services"].clone();
@@ -87,13 +87,13 @@ async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_cat
     };
     assert_eq!(services().await, ["web"]);
     // The second agent's leave is not mistaken for the first one's.
-    let (code, _, lines) = second.end("TERM").await;
+    let (code, _, lines) = second.stop_with("TERM").await;
     assert_eq!(code, 0, "{lines:?}");
     assert_eq!(services().await, ["web"]);
     let members = get(server.http_address(), "/v1/agent/members").await;
     assert_eq!(members.json()[0]["Name"], "c1");
     assert_eq!(members.json()[0]["Status"], 1);
-    web_is_at(&server, "127.0.0.2").await;
+    wait_for_web_at(&server, "127.0.0.2").await;
     first.child.kill().await.unwrap();
     server.stop().await;
 }

@@ -12,9 +12,9 @@ use tokio_rustls::TlsConnector;
 
 use herald_client::http::HttpClient;
 
-use crate::support::agent::{LIMIT, TestAgent};
-use crate::support::front::Authority;
+use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::http::get;
+use crate::support::proxy::TestCa;
 
 /// The first byte of a connection, which selects the protocol.
 const CALLS: u8 = 0x00;
@@ -27,22 +27,26 @@ const PONG: &[u8] = b"\x83\xa5Error\xa0\xa3Seq\x07\xadServiceMethod\xabStatus.Pi
 
 /// Calls `Status.Ping` and returns the response, which is empty if the connection is closed.
 async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Vec<u8> {
-    let talk = async {
-        let mut answer = vec![0; PONG.len()];
+    let exchange = async {
+        let mut response = vec![0; PONG.len()];
         stream.write_all(&[&[CALLS], PING].concat()).await.ok()?;
         stream.flush().await.ok()?;
-        stream.read_exact(&mut answer).await.ok()?;
-        Some(answer)
+        stream.read_exact(&mut response).await.ok()?;
+        Some(response)
     };
-    let answer = tokio::time::timeout(LIMIT, talk).await;
-    answer
+    let response = tokio::time::timeout(TIMEOUT, exchange).await;
+    response
         .expect("a response or EOF in time")
         .unwrap_or_default()
 }
 
 /// Pings over TLS as a client that trusts `authority` and presents the named client certificate, if
 /// any.
-async fn ping_over_tls(agent: &TestAgent, authority: &Authority, own: Option<&str>) -> Vec<u8> {
+async fn ping_over_tls(
+    agent: &TestAgent,
+    authority: &TestCa,
+    client_cert: Option<&str>,
+) -> Vec<u8> {
     let read = |name: &str| CertificateDer::from_pem_file(authority.path(name)).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(read("ca.pem")).unwrap();
@@ -51,7 +55,7 @@ async fn ping_over_tls(agent: &TestAgent, authority: &Authority, own: Option<&st
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);
-    let config = match own {
+    let config = match client_cert {
         Some(name) => {
             let key = PrivateKeyDer::from_pem_file(authority.path(&format!("{name}.key"))).unwrap();
             let chain = vec![read(&format!("{name}.pem"))];
@@ -70,16 +74,16 @@ async fn ping_over_tls(agent: &TestAgent, authority: &Authority, own: Option<&st
 }
 
 /// Starts a server with a certificate from `authority` and extra settings.
-async fn server(authority: &Authority, more: Value) -> TestAgent {
+async fn server(authority: &TestCa, extra: Value) -> TestAgent {
     authority.sign("server.dc1.consul");
     let mut content = json!({
         "cert_file": authority.path("server.dc1.consul.pem"),
         "key_file": authority.path("server.dc1.consul.key"),
     });
-    for (key, value) in more.as_object().unwrap() {
+    for (key, value) in extra.as_object().unwrap() {
         content[key] = value.clone();
     }
-    TestAgent::with(&content.to_string()).await
+    TestAgent::with_config(&content.to_string()).await
 }
 
 async fn members(http: &HttpClient) -> Value {
@@ -87,8 +91,8 @@ async fn members(http: &HttpClient) -> Value {
 }
 
 #[tokio::test]
-async fn a_free_port_is_told_wherever_others_look_for_it() {
-    let agent = TestAgent::settled().await;
+async fn ephemeral_rpc_port_is_advertised_everywhere() {
+    let agent = TestAgent::start_registered().await;
     let address = agent.rpc();
     assert!(address.ip().is_loopback() && address.port() != 0);
     let port = address.port();
@@ -101,15 +105,15 @@ async fn a_free_port_is_told_wherever_others_look_for_it() {
         .await
         .json();
     assert_eq!(node["Services"]["consul"]["Port"], port);
-    let itself = get(agent.http_address(), "/v1/agent/self").await.json();
-    let shown = &itself["DebugConfig"];
-    assert_eq!(shown["ServerPort"], port);
-    assert_eq!(shown["RPCAdvertiseAddr"], format!("tcp://{address}"));
-    assert_eq!(shown["RPCBindAddr"], format!("tcp://{address}"));
+    let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
+    let debug_config = &agent_self["DebugConfig"];
+    assert_eq!(debug_config["ServerPort"], port);
+    assert_eq!(debug_config["RPCAdvertiseAddr"], format!("tcp://{address}"));
+    assert_eq!(debug_config["RPCBindAddr"], format!("tcp://{address}"));
     assert_eq!(
         (
-            &shown["RPCHandshakeTimeout"],
-            &shown["RPCMaxConnsPerClient"]
+            &debug_config["RPCHandshakeTimeout"],
+            &debug_config["RPCMaxConnsPerClient"]
         ),
         (&json!("5s"), &json!(1_000))
     );
@@ -119,8 +123,8 @@ async fn a_free_port_is_told_wherever_others_look_for_it() {
 }
 
 #[tokio::test]
-async fn a_server_with_a_certificate_takes_tls_and_the_clear() {
-    let authority = Authority::new();
+async fn server_with_certificate_accepts_tls_and_plaintext() {
+    let authority = TestCa::new();
     let agent = server(&authority, json!({})).await;
     assert_eq!(ping_over_tls(&agent, &authority, None).await, PONG);
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
@@ -131,30 +135,30 @@ async fn a_server_with_a_certificate_takes_tls_and_the_clear() {
             .get("use_tls")
             .is_none()
     );
-    let itself = get(agent.http_address(), "/v1/agent/self").await.json();
-    assert_eq!(itself["DebugConfig"]["KeyFile"], "hidden");
+    let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
+    assert_eq!(agent_self["DebugConfig"]["KeyFile"], "hidden");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_server_that_verifies_takes_in_whom_its_authority_vouches_for() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
-    let more = json!({"ca_file": authority.path("ca.pem"), "verify_incoming": true});
-    let agent = server(&authority, more).await;
+async fn verify_incoming_accepts_only_clients_signed_by_the_ca() {
+    let (authority, other_ca) = (TestCa::new(), TestCa::new());
+    let extra = json!({"ca_file": authority.path("ca.pem"), "verify_incoming": true});
+    let agent = server(&authority, extra).await;
     authority.sign("client");
     assert_eq!(
         ping_over_tls(&agent, &authority, Some("client")).await,
         PONG
     );
     assert_eq!(ping_over_tls(&agent, &authority, None).await, b"");
-    foreign.sign("client");
-    std::fs::copy(authority.path("ca.pem"), foreign.path("ca.pem")).unwrap();
-    assert_eq!(ping_over_tls(&agent, &foreign, Some("client")).await, b"");
+    other_ca.sign("client");
+    std::fs::copy(authority.path("ca.pem"), other_ca.path("ca.pem")).unwrap();
+    assert_eq!(ping_over_tls(&agent, &other_ca, Some("client")).await, b"");
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
     assert_eq!(ping(&mut stream).await, b"");
     assert_eq!(members(&agent.http).await[0]["Tags"]["use_tls"], "1");
-    let itself = get(agent.http_address(), "/v1/agent/self").await.json();
-    assert_eq!(itself["DebugConfig"]["VerifyIncomingRPC"], true);
+    let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
+    assert_eq!(agent_self["DebugConfig"]["VerifyIncomingRPC"], true);
     agent.stop().await;
 }
 

@@ -15,11 +15,11 @@ use herald_client::Transport;
 use herald_client::dns::Question;
 use herald_http as http;
 
-use crate::cli::agent::Running;
+use crate::cli::agent::AgentProcess;
 use crate::cli::program;
 use crate::support::agent::TestAgent;
 use crate::support::http::{Connection, Reply, get, put, request};
-use crate::support::parts::{self, Parts};
+use crate::support::in_process::{self, InProcessApi};
 
 const PROMETHEUS: &str = "/v1/agent/metrics?format=prometheus";
 
@@ -30,7 +30,7 @@ impl TestAgent {
 
     /// Waits until the metrics contain all of these lines. A request's metrics are updated after
     /// its response is sent.
-    async fn shows(&self, lines: &[&str]) {
+    async fn wait_for_metrics(&self, lines: &[&str]) {
         let mut text = String::new();
         let found = tokio::time::timeout(Duration::from_secs(10), async {
             loop {
@@ -54,23 +54,23 @@ impl TestAgent {
     }
 }
 
-mod figures {
+mod metrics {
     use super::*;
 
     #[tokio::test]
-    async fn known_dns_traffic_is_counted_to_the_query() {
+    async fn dns_queries_are_counted_exactly() {
         let agent = TestAgent::start().await;
         agent.register_web().await;
         for _ in 0..3 {
-            agent.ask("web.service.consul. SRV").await;
+            agent.query("web.service.consul. SRV").await;
         }
-        agent.ask("web.service.consul. A").await;
-        agent.ask("no.service.consul. AAAA").await;
-        agent.ask("web.service.consul. PTR").await;
+        agent.query("web.service.consul. A").await;
+        agent.query("no.service.consul. AAAA").await;
+        agent.query("web.service.consul. PTR").await;
         let question: Question = "web.service.consul. A".parse().unwrap();
-        agent.ask_as(Transport::Tcp, question).await;
+        agent.query_over(Transport::Tcp, question).await;
         agent
-            .shows(&[
+            .wait_for_metrics(&[
                 "herald_dns_queries_total{transport=\"udp\"} 6",
                 "herald_dns_questions_total{transport=\"udp\",type=\"SRV\"} 3",
                 "herald_dns_questions_total{transport=\"udp\",type=\"A\"} 1",
@@ -96,7 +96,7 @@ mod figures {
         agent.register_web().await;
         // The agent's own node and its health check, the `consul` service, and `web`.
         agent
-            .shows(&[
+            .wait_for_metrics(&[
                 "herald_catalog_nodes 1.0",
                 "herald_catalog_services 2.0",
                 "herald_catalog_instances 2.0",
@@ -110,13 +110,13 @@ mod figures {
             .put("/v1/agent/check/fail/service:web", Value::Null)
             .await;
         agent
-            .shows(&["herald_catalog_checks{status=\"critical\"} 1.0"])
+            .wait_for_metrics(&["herald_catalog_checks{status=\"critical\"} 1.0"])
             .await;
         agent
             .put("/v1/agent/service/deregister/web", Value::Null)
             .await;
         agent
-            .shows(&[
+            .wait_for_metrics(&[
                 "herald_catalog_instances 1.0",
                 "herald_catalog_checks{status=\"critical\"} 0.0",
             ])
@@ -133,7 +133,7 @@ mod figures {
         request(agent.http_address(), "BREW", "/v1/catalog/nodes", &[], "").await;
         let group = "herald_http_requests_total{group=\"catalog\"";
         agent
-            .shows(&[
+            .wait_for_metrics(&[
                 &format!("{group},method=\"GET\",status=\"200\"}} 2"),
                 &format!("{group},method=\"GET\",status=\"400\"}} 1"),
                 &format!("{group},method=\"other\",status=\"405\"}} 1"),
@@ -145,20 +145,20 @@ mod figures {
     }
 
     #[tokio::test]
-    async fn json_has_the_reference_s_shape() {
+    async fn json_metrics_have_consuls_shape() {
         let agent = TestAgent::start().await;
-        agent.ask("no.service.consul. A").await;
-        agent.shows(&["herald_catalog_nodes 1.0"]).await;
+        agent.query("no.service.consul. A").await;
+        agent.wait_for_metrics(&["herald_catalog_nodes 1.0"]).await;
         let reply = agent.get("/v1/agent/metrics").await;
         assert_eq!(reply.header("Content-Type"), Some("application/json"));
-        let shown = reply.json();
-        let keys: Vec<_> = shown.as_object().unwrap().keys().cloned().collect();
+        let metrics_json = reply.json();
+        let keys: Vec<_> = metrics_json.as_object().unwrap().keys().cloned().collect();
         let expected = ["Counters", "Gauges", "Points", "Samples", "Timestamp"];
         assert_eq!(keys, expected);
-        let timestamp = shown["Timestamp"].as_str().unwrap();
+        let timestamp = metrics_json["Timestamp"].as_str().unwrap();
         assert!(timestamp.ends_with(" +0000 UTC") && timestamp.len() == 29);
         let named = |list: &str, name: &str| {
-            let rows = shown[list].as_array().unwrap();
+            let rows = metrics_json[list].as_array().unwrap();
             rows.iter().find(|row| row["Name"] == name).cloned()
         };
         let nodes = named("Gauges", "herald_catalog_nodes").unwrap();
@@ -180,7 +180,7 @@ mod figures {
     }
 
     #[tokio::test]
-    async fn each_scraper_gets_the_text_that_it_understands() {
+    async fn exposition_format_follows_the_accept_header() {
         let agent = TestAgent::start().await;
         let plain = agent.get(PROMETHEUS).await;
         assert_eq!(
@@ -246,20 +246,20 @@ mod figures {
     }
 
     #[tokio::test]
-    async fn a_strict_reader_takes_every_line() {
+    async fn prometheus_output_passes_a_strict_parser() {
         let agent = TestAgent::start().await;
         agent.register_web().await;
-        agent.ask("web.service.consul. SRV").await;
+        agent.query("web.service.consul. SRV").await;
         agent
-            .shows(&["herald_dns_query_seconds_count{transport=\"udp\"} 1"])
+            .wait_for_metrics(&["herald_dns_query_seconds_count{transport=\"udp\"} 1"])
             .await;
         check_format(&agent.get(PROMETHEUS).await.text());
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn prometheus_can_be_off_and_names_can_be_others() {
-        let agent = TestAgent::with(
+    async fn prometheus_can_be_disabled_and_names_prefixed_and_filtered() {
+        let agent = TestAgent::with_config(
             r#"{"telemetry": {"prometheus_retention_time": "0s", "metrics_prefix": "own",
                 "prefix_filter": ["-own.dns"]}}"#,
         )
@@ -267,15 +267,18 @@ mod figures {
         let reply = agent.get(PROMETHEUS).await;
         let text = "Prometheus is not enabled since its retention time is not positive";
         assert_eq!((reply.status, &*reply.text()), (415, text));
-        let shown = agent.get("/v1/agent/metrics").await.text();
-        assert!(shown.contains("\"own_catalog_nodes\""), "{shown}");
-        assert!(!shown.contains("own_dns"), "{shown}");
-        assert!(!shown.contains("herald_"), "{shown}");
+        let metrics_json = agent.get("/v1/agent/metrics").await.text();
+        assert!(
+            metrics_json.contains("\"own_catalog_nodes\""),
+            "{metrics_json}"
+        );
+        assert!(!metrics_json.contains("own_dns"), "{metrics_json}");
+        assert!(!metrics_json.contains("herald_"), "{metrics_json}");
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn another_format_is_refused() {
+    async fn unknown_format_is_rejected() {
         let agent = TestAgent::start().await;
         let reply = agent.get("/v1/agent/metrics?format=xml").await;
         let text = "unknown format \"xml\", it must be prometheus or absent";
@@ -288,15 +291,15 @@ mod monitor {
     use super::*;
 
     /// Timeout of each read from the stream.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// A streaming response.
-    struct Stream {
+    struct LogStream {
         stream: TcpStream,
         text: String,
     }
 
-    impl Stream {
+    impl LogStream {
         async fn open(address: SocketAddr, query: &str) -> Self {
             Self::open_from([127, 0, 0, 1], address, query).await
         }
@@ -318,35 +321,35 @@ mod monitor {
         }
 
         /// Reads more data, and returns false at EOF.
-        async fn more(&mut self) -> bool {
-            let mut octets = vec![0; 65_536];
-            let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut octets)).await;
+        async fn read_more(&mut self) -> bool {
+            let mut bytes = vec![0; 65_536];
+            let read = tokio::time::timeout(READ_TIMEOUT, self.stream.read(&mut bytes)).await;
             let length = read.expect("data arrives in time").unwrap_or(0);
-            self.text += &String::from_utf8_lossy(&octets[..length]);
+            self.text += &String::from_utf8_lossy(&bytes[..length]);
             length > 0
         }
 
         /// Reads until `text` has arrived.
-        async fn until(&mut self, text: &str) -> &str {
+        async fn read_until(&mut self, text: &str) -> &str {
             let mut seen = 0;
             while !self.text[seen..].contains(text) {
                 // The stream is ASCII, so any offset is a char boundary. Avoid rescanning long
                 // streams from the start.
                 seen = self.text.len().saturating_sub(text.len());
-                assert!(self.more().await, "it ended with {:?}", self.text);
+                assert!(self.read_more().await, "it ended with {:?}", self.text);
             }
             &self.text
         }
 
         /// Reads until EOF.
-        async fn rest(mut self) -> String {
-            while self.more().await {}
+        async fn read_rest(mut self) -> String {
+            while self.read_more().await {}
             self.text
         }
     }
 
-    fn say(parts: &Parts, message: &str) {
-        parts.monitor.publish(&Event {
+    fn publish(api: &InProcessApi, message: &str) {
+        api.monitor.publish(&Event {
             time: Utc::new(Duration::ZERO),
             level: Level::INFO,
             module: "test",
@@ -357,144 +360,144 @@ mod monitor {
 
     #[tokio::test]
     async fn the_header_comes_before_any_line() {
-        let parts = Parts::start().await;
-        let mut stream = Stream::open(parts.address, "").await;
-        let head = stream.until("\r\n\r\n").await;
+        let api = InProcessApi::start().await;
+        let mut stream = LogStream::open(api.address, "").await;
+        let head = stream.read_until("\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
         let head = head.to_ascii_lowercase();
         assert!(head.contains("content-type: text/plain; charset=utf-8\r\n"));
         // With compression, a line would be buffered until more lines follow.
         assert!(!head.contains("content-encoding"), "{head}");
-        say(&parts, "first");
+        publish(&api, "first");
         // Streamed lines lack the indentation of the agent's own log.
         let line = "\n1970-01-01T00:00:00.000Z [INFO]  test: first\n";
-        stream.until(line).await;
+        stream.read_until(line).await;
     }
 
     #[tokio::test]
-    async fn lines_are_json_if_asked_for() {
-        let parts = Parts::start().await;
-        let mut stream = Stream::open(parts.address, "?logjson&loglevel=INFO").await;
-        stream.until("\r\n\r\n").await;
-        say(&parts, "first");
+    async fn lines_are_json_on_request() {
+        let api = InProcessApi::start().await;
+        let mut stream = LogStream::open(api.address, "?logjson&loglevel=INFO").await;
+        stream.read_until("\r\n\r\n").await;
+        publish(&api, "first");
         let line = r#"{"@level":"info","@message":"first","@module":"test","#;
-        stream.until(line).await;
+        stream.read_until(line).await;
     }
 
     #[tokio::test]
-    async fn a_slow_client_loses_lines_and_holds_up_nobody() {
+    async fn slow_client_loses_lines_without_blocking_others() {
         let config = http::Config {
-            write_deadline: Duration::from_secs(600), // A busy machine may be slow, too.
-            ..parts::config()
+            write_timeout: Duration::from_secs(600), // A busy machine may be slow, too.
+            ..in_process::config()
         };
-        let parts = Parts::start_with(config, false).await;
-        let mut slow = Stream::open(parts.address, "").await;
-        slow.until("\r\n\r\n").await;
-        let mut quick = Stream::open(parts.address, "").await;
-        quick.until("\r\n\r\n").await;
+        let api = InProcessApi::start_with(config, false).await;
+        let mut slow = LogStream::open(api.address, "").await;
+        slow.read_until("\r\n\r\n").await;
+        let mut quick = LogStream::open(api.address, "").await;
+        quick.read_until("\r\n\r\n").await;
         let long = "x".repeat(200_000);
         // More than the sockets can buffer. The fast client reads each line before the next is
         // published.
         for number in 0..100 {
-            say(&parts, &format!("{number} {long}"));
-            quick.until(&format!("test: {number} ")).await;
+            publish(&api, &format!("{number} {long}"));
+            quick.read_until(&format!("test: {number} ")).await;
             quick.text.clear();
         }
         let gap = "lines were left out: lines=";
-        slow.until(gap).await;
+        slow.read_until(gap).await;
         let lost = loop {
             let (_, rest) = slow.text.split_once(gap).unwrap();
             if let Some((lost, _)) = rest.split_once('\n') {
                 break lost.parse::<usize>().unwrap();
             }
-            assert!(slow.more().await, "it ended");
+            assert!(slow.read_more().await, "it ended");
         };
         let seen = slow.text.matches("[INFO]  test: ").count();
         assert!(lost > 0);
         assert_eq!(seen + lost, 100);
-        say(&parts, "goes on");
-        slow.until("test: goes on\n").await;
+        publish(&api, "goes on");
+        slow.read_until("test: goes on\n").await;
     }
 
     #[tokio::test]
-    async fn it_ends_with_the_agent() {
-        let parts = Parts::start().await;
-        let mut stream = Stream::open(parts.address, "").await;
-        stream.until("\r\n\r\n").await;
-        assert!(parts.tasks.stop(PATIENCE).await);
-        let rest = stream.rest().await;
+    async fn stream_ends_when_the_agent_stops() {
+        let api = InProcessApi::start().await;
+        let mut stream = LogStream::open(api.address, "").await;
+        stream.read_until("\r\n\r\n").await;
+        assert!(api.tasks.stop(READ_TIMEOUT).await);
+        let rest = stream.read_rest().await;
         assert!(rest.ends_with("\r\n0\r\n\r\n"), "{rest}");
     }
 
     #[tokio::test]
-    async fn the_number_of_clients_is_bounded_and_one_that_goes_makes_room() {
-        let parts = Parts::start().await;
+    async fn client_count_is_limited_and_disconnecting_frees_a_slot() {
+        let api = InProcessApi::start().await;
         let mut streams = Vec::new();
         for source in [[127, 0, 0, 1], [127, 0, 0, 2]] {
             for _ in 0..8 {
-                let mut stream = Stream::open_from(source, parts.address, "").await;
-                stream.until("200 OK").await;
+                let mut stream = LogStream::open_from(source, api.address, "").await;
+                stream.read_until("200 OK").await;
                 streams.push(stream);
             }
             // One address cannot take the slots of the others.
-            let mut more = Stream::open_from(source, parts.address, "").await;
-            more.until("429 Too Many Requests").await;
+            let mut more = LogStream::open_from(source, api.address, "").await;
+            more.read_until("429 Too Many Requests").await;
         }
-        let mut more = Stream::open_from([127, 0, 0, 3], parts.address, "").await;
-        more.until("429 Too Many Requests").await;
-        let reply = get(parts.address, "/v1/agent/monitor").await;
+        let mut more = LogStream::open_from([127, 0, 0, 3], api.address, "").await;
+        more.read_until("429 Too Many Requests").await;
+        let reply = get(api.address, "/v1/agent/monitor").await;
         let text = "too many log streams from this address, at most 8 may";
         assert_eq!((reply.status, &*reply.text()), (429, text));
         assert_eq!(reply.header("Retry-After"), Some("1"));
         streams.remove(0);
         let opens = async || {
-            let mut stream = Stream::open(parts.address, "").await;
-            stream.until("\r\n\r\n").await.contains("200 OK")
+            let mut stream = LogStream::open(api.address, "").await;
+            stream.read_until("\r\n\r\n").await.contains("200 OK")
         };
         crate::support::eventually(opens).await;
     }
 
     #[tokio::test]
-    async fn an_unknown_level_is_refused() {
-        let parts = Parts::start().await;
-        let reply = get(parts.address, "/v1/agent/monitor?loglevel=bogus").await;
+    async fn unknown_level_is_rejected() {
+        let api = InProcessApi::start().await;
+        let reply = get(api.address, "/v1/agent/monitor?loglevel=bogus").await;
         let text = "Bad request: Unknown log level: bogus";
         assert_eq!((reply.status, &*reply.text()), (400, text));
     }
 
     #[tokio::test]
-    async fn it_shows_the_agent_s_own_log_also_what_that_leaves_out() {
-        let agent = Running::start(program(), &["-dev", "-log-level=error"]).await;
+    async fn monitor_streams_levels_below_the_agents_log_level() {
+        let agent = AgentProcess::start(program(), &["-dev", "-log-level=error"]).await;
         let (http, dns) = agent.ports();
         let local = |port| SocketAddr::new(IpAddr::from(Ipv4Addr::LOCALHOST), port);
-        let mut info = Stream::open(local(http), "").await;
-        let mut trace = Stream::open(local(http), "?loglevel=trace").await;
+        let mut info = LogStream::open(local(http), "").await;
+        let mut trace = LogStream::open(local(http), "?loglevel=trace").await;
         for stream in [&mut info, &mut trace] {
-            stream.until("\r\n\r\n").await;
+            stream.read_until("\r\n\r\n").await;
         }
         let body = r#"{"Name": "no_host"}"#;
         let reply = put(local(http), "/v1/agent/service/register", body).await;
         assert_eq!(reply.status, 200);
         let line = "[WARN]  local: the service name is not a valid host name";
-        info.until(line).await;
-        trace.until(line).await;
+        info.read_until(line).await;
+        trace.read_until(line).await;
         // A connection that sends garbage is only logged at trace level.
         let mut runt = Connection::open(local(dns)).await;
         runt.send(&[0, 1, 0]).await;
-        trace.until("[TRACE] dns: DNS connection closed").await;
-        let (_, _, printed) = agent.end("TERM").await;
+        trace.read_until("[TRACE] dns: DNS connection closed").await;
+        let (_, _, printed) = agent.stop_with("TERM").await;
         assert_eq!(
             printed,
             Vec::<String>::new(),
             "the log itself has errors only"
         );
-        let seen = info.rest().await;
+        let seen = info.read_rest().await;
         assert!(!seen.contains("[TRACE]"), "{seen}");
         assert!(seen.contains("Caught signal: signal=terminated"), "{seen}");
     }
 }
 
-mod machine {
+mod host_info {
     use super::*;
 
     #[tokio::test]
@@ -502,7 +505,7 @@ mod machine {
         let directory = herald_testkit::Directory::new();
         let data_dir = directory.0.join("data");
         let config = json!({"data_dir": data_dir.to_str().unwrap()}).to_string();
-        let agent = TestAgent::with(&config).await;
+        let agent = TestAgent::with_config(&config).await;
         let host = agent.get("/v1/agent/host").await.json();
         let keys: Vec<_> = host.as_object().unwrap().keys().cloned().collect();
         let expected = ["CPU", "CollectionTime", "Disk", "Errors", "Host", "Memory"];
@@ -539,7 +542,7 @@ mod machine {
     }
 
     #[tokio::test]
-    async fn the_version_has_the_reference_s_keys() {
+    async fn version_has_consuls_keys() {
         let agent = TestAgent::start().await;
         let version = agent.get("/v1/agent/version").await.json();
         let keys: Vec<_> = version.as_object().unwrap().keys().cloned().collect();

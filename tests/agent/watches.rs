@@ -11,16 +11,16 @@ use crate::cli::herald;
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
-use crate::support::peers::{Identity, Peer, answer};
+use crate::support::peers::{Identity, Peer, http_response};
 
 /// Adds a handler to `watch` that appends its input to the file `name`.
-fn recorded(mut watch: Value, directory: &Directory, name: &str) -> Value {
+fn with_recording_handler(mut watch: Value, directory: &Directory, name: &str) -> Value {
     watch["args"] = json!(["sh", "-c", "cat >>$0", directory.0.join(name)]);
     watch
 }
 
 /// Waits until the handler that writes to `name` has run `count` times, and returns its inputs.
-async fn runs(directory: &Directory, name: &str, count: usize) -> Vec<Value> {
+async fn wait_for_runs(directory: &Directory, name: &str, count: usize) -> Vec<Value> {
     eventually(async || directory.lines(name).len() >= count).await;
     let lines = directory.lines(name);
     assert_eq!(lines.len(), count, "{lines:?}");
@@ -28,7 +28,7 @@ async fn runs(directory: &Directory, name: &str, count: usize) -> Vec<Value> {
 }
 
 async fn start(watches: Value) -> TestAgent {
-    TestAgent::with(&json!({"watches": watches}).to_string()).await
+    TestAgent::with_config(&json!({"watches": watches}).to_string()).await
 }
 
 async fn write(agent: &TestAgent, key: &str, value: &str) {
@@ -37,46 +37,46 @@ async fn write(agent: &TestAgent, key: &str, value: &str) {
     assert!(written.unwrap());
 }
 
-async fn shows(agent: &TestAgent, figure: &str) {
+async fn wait_for_metric(agent: &TestAgent, metric: &str) {
     let path = "/v1/agent/metrics?format=prometheus";
     let text = async || get(agent.http_address(), path).await.text();
-    eventually(async || text().await.lines().any(|line| line == figure)).await;
+    eventually(async || text().await.lines().any(|line| line == metric)).await;
 }
 
 #[tokio::test]
-async fn handlers_of_keys_run_at_the_start_and_at_each_change() {
+async fn key_handlers_run_at_startup_and_on_each_change() {
     let directory = Directory::new();
     let command = format!("echo $CONSUL_INDEX >>{}/index", directory.0.display());
     let agent = start(json!([
-        recorded(json!({"type": "key", "key": "app/a b"}), &directory, "key"),
-        recorded(json!({"type": "keyprefix", "prefix": "app/"}), &directory, "prefix"),
+        with_recording_handler(json!({"type": "key", "key": "app/a b"}), &directory, "key"),
+        with_recording_handler(json!({"type": "keyprefix", "prefix": "app/"}), &directory, "prefix"),
         {"type": "key", "key": "app/a b", "handler": command},
     ]))
     .await;
-    assert_eq!(runs(&directory, "key", 1).await, [Value::Null]);
-    assert_eq!(runs(&directory, "prefix", 1).await, [Value::Null]);
-    runs(&directory, "index", 1).await;
+    assert_eq!(wait_for_runs(&directory, "key", 1).await, [Value::Null]);
+    assert_eq!(wait_for_runs(&directory, "prefix", 1).await, [Value::Null]);
+    wait_for_runs(&directory, "index", 1).await;
     write(&agent, "app/a b", "x").await;
-    let index = &runs(&directory, "index", 2).await[1];
-    runs(&directory, "key", 2).await;
+    let index = &wait_for_runs(&directory, "index", 2).await[1];
+    wait_for_runs(&directory, "key", 2).await;
     let entry = format!(
         r#"{{"Key":"app/a b","CreateIndex":{index},"ModifyIndex":{index},"LockIndex":0,"Flags":0,"Value":"eA==","Session":""}}"#
     );
     assert_eq!(directory.lines("key")[1], entry);
-    runs(&directory, "prefix", 2).await;
+    wait_for_runs(&directory, "prefix", 2).await;
     write(&agent, "app/other", "").await;
     assert_eq!(
-        runs(&directory, "prefix", 3).await[2][1]["Key"],
+        wait_for_runs(&directory, "prefix", 3).await[2][1]["Key"],
         "app/other"
     );
     let keys = KvClient::new(agent.http.clone(), Vec::new());
     keys.delete("app/a b", None).await.unwrap();
-    assert_eq!(runs(&directory, "key", 3).await[2], Value::Null);
+    assert_eq!(wait_for_runs(&directory, "key", 3).await[2], Value::Null);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn handlers_see_the_catalog_and_take_no_connection_of_clients() {
+async fn catalog_watches_do_not_use_client_connections() {
     let directory = Directory::new();
     let watches = [
         (json!({"type": "services"}), r#""web":["v1"]"#),
@@ -93,9 +93,9 @@ async fn handlers_see_the_catalog_and_take_no_connection_of_clients() {
     let name = |watch: &Value| watch["type"].as_str().unwrap().to_owned();
     let all = watches
         .clone()
-        .map(|(watch, _)| recorded(watch.clone(), &directory, &name(&watch)));
+        .map(|(watch, _)| with_recording_handler(watch.clone(), &directory, &name(&watch)));
     let config = json!({"watches": all, "limits": {"http_max_conns_per_client": 2}});
-    let agent = TestAgent::with(&config.to_string()).await;
+    let agent = TestAgent::with_config(&config.to_string()).await;
     for (watch, _) in &watches {
         eventually(async || !directory.lines(&name(watch)).is_empty()).await;
     }
@@ -112,14 +112,15 @@ async fn handlers_see_the_catalog_and_take_no_connection_of_clients() {
 #[tokio::test]
 async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     let directory = Directory::new();
-    let event =
-        |name: &str, file| recorded(json!({"type": "event", "name": name}), &directory, file);
+    let event = |name: &str, file| {
+        with_recording_handler(json!({"type": "event", "name": name}), &directory, file)
+    };
     // Watches from different files are merged, not overridden.
     let define =
         |file, watch: Value| directory.write(file, &json!({"watches": [watch]}).to_string());
     define("a.json", event("deploy", "kept"));
     define("b.json", event("deploy", "changed"));
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     let fire = async |name| {
         agent
             .put(&format!("/v1/event/fire/{name}"), Value::Null)
@@ -130,27 +131,27 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
         if count == 2 {
             fire("deploy").await;
         }
-        runs(&directory, "kept", count).await;
-        runs(&directory, "changed", count).await;
+        wait_for_runs(&directory, "kept", count).await;
+        wait_for_runs(&directory, "changed", count).await;
     }
 
     define("b.json", json!({"type": "event"}));
-    let refusal = reload().await.unwrap_err().to_string();
-    assert!(refusal.contains("b.json:1: watches"), "{refusal}");
-    shows(&agent, "herald_watches 2").await;
+    let error = reload().await.unwrap_err().to_string();
+    assert!(error.contains("b.json:1: watches"), "{error}");
+    wait_for_metric(&agent, "herald_watches 2").await;
     define("b.json", event("restart", "changed"));
     reload().await.unwrap();
-    assert_eq!(runs(&directory, "changed", 3).await[2], json!([]));
+    assert_eq!(wait_for_runs(&directory, "changed", 3).await[2], json!([]));
     fire("deploy").await;
-    let kept = runs(&directory, "kept", 3).await;
+    let kept = wait_for_runs(&directory, "kept", 3).await;
     assert_eq!(kept[2].as_array().unwrap().len(), 1);
     assert_ne!(kept[2][0]["ID"], kept[1][0]["ID"]);
     fire("restart").await;
     assert_eq!(
-        runs(&directory, "changed", 4).await[3][0]["Name"],
+        wait_for_runs(&directory, "changed", 4).await[3][0]["Name"],
         "restart"
     );
-    shows(
+    wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"success\"} 7",
     )
@@ -165,7 +166,7 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     let identity = Identity::new("nobody.example", b"http/1.1");
     let peer = Peer::http(Some(&identity), move |request| {
         seen.lock().unwrap().push(request.to_owned());
-        answer(
+        http_response(
             if request.ends_with("null\n") {
                 "200 OK"
             } else {
@@ -180,13 +181,13 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     let watch =
         json!({"type": "key", "key": "k", "handler_type": "http", "http_handler_config": request});
     let agent = start(watch).await;
-    shows(
+    wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"success\"} 1",
     )
     .await;
     write(&agent, "k", "x").await;
-    shows(
+    wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"failure\"} 1",
     )
@@ -208,15 +209,15 @@ async fn an_http_handler_gets_the_change_as_a_request() {
 }
 
 #[tokio::test]
-async fn a_handler_that_never_ends_is_killed_and_the_watch_goes_on() {
+async fn hanging_handler_is_killed_and_the_watch_continues() {
     let agent = start(json!({"type": "key", "key": "k", "args": ["yes"], "timeout": "50ms"})).await;
-    shows(
+    wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"failure\"} 1",
     )
     .await;
     write(&agent, "k", "x").await;
-    shows(
+    wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"failure\"} 2",
     )
@@ -227,7 +228,7 @@ async fn a_handler_that_never_ends_is_killed_and_the_watch_goes_on() {
 #[tokio::test]
 async fn watches_run_on_an_agent_without_http() {
     let directory = Directory::new();
-    let watch = recorded(
+    let watch = with_recording_handler(
         json!({"type": "service", "service": "web"}),
         &directory,
         "seen",
@@ -242,7 +243,7 @@ async fn watches_run_on_an_agent_without_http() {
 }
 
 #[tokio::test]
-async fn bad_definitions_are_refused_with_their_place() {
+async fn bad_definitions_are_rejected_with_file_and_line() {
     let http =
         |config| format!(r#"type="nodes" handler_type="http" http_handler_config {{ {config} }}"#);
     let cases = [
@@ -277,11 +278,11 @@ async fn bad_definitions_are_refused_with_their_place() {
     let finished = herald(&["validate", file.to_str().unwrap()]).await;
     assert_eq!(finished.code, 1);
     for (line, (_, reason)) in (1..).zip(cases) {
-        let place = format!("w.hcl:{line}: ");
-        let is_told = |it: &str| it.contains(&place) && it.contains(reason);
+        let location = format!("w.hcl:{line}: ");
+        let is_reported = |it: &str| it.contains(&location) && it.contains(reason);
         assert!(
-            finished.err.lines().any(is_told),
-            "{place}{reason} in {}",
+            finished.err.lines().any(is_reported),
+            "{location}{reason} in {}",
             finished.err
         );
     }

@@ -12,23 +12,23 @@ use serde_json::Value;
 use stats_alloc::{Region, Stats};
 
 use herald_gossip::actions::Actions;
-use herald_gossip::admission::Open;
+use herald_gossip::admission::AdmitAll;
 use herald_gossip::keyring::{Key, Keyring};
-use herald_gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
+use herald_gossip::serf::{self, Input, LocalNode, SavedState, Serf, Tags};
 use herald_gossip::swim;
 use herald_gossip::wire::{
-    Ack, Alive, Assembler, Codec, Message, Ping, Settings, Source, StreamMessage, Versions,
-    append_compound,
+    Ack, Alive, Assembler, Message, PacketCodec, Ping, PingSource, StreamMessage, Versions,
+    WireSettings, append_compound,
 };
 
 use super::ALLOCATOR;
 
 /// Numbers of warm-up packets and of measured packets.
-const WARM: usize = 10;
+const WARM_UP: usize = 10;
 const COUNTED: usize = 1_000;
 
-fn settings(label: &str) -> Settings {
-    Settings {
+fn settings(label: &str) -> WireSettings {
+    WireSettings {
         label: label.as_bytes().into(),
         compress: true,
         verify_incoming: true,
@@ -43,16 +43,24 @@ fn measure(run: impl FnOnce()) -> Stats {
 }
 
 /// Covers a node that receives a ping and acknowledges it.
-pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
+pub(super) fn acking_a_ping_does_not_allocate() {
     let address = |last| SocketAddr::from(([127, 0, 0, last], 8301));
-    let own = Own {
+    let own = LocalNode {
         name: "node-1".into(),
         address: address(1),
         tags: Tags::new(),
     };
-    let (serf, swim) = (serf::Config::default(), swim::Config::lan());
-    let (admission, nothing) = (Arc::new(Open), SavedState::default());
-    let pool = Serf::new(serf, swim, own, admission, &nothing, 1, Duration::ZERO);
+    let (serf, swim) = (serf::SerfConfig::default(), swim::SwimConfig::lan());
+    let (admission, no_saved_state) = (Arc::new(AdmitAll), SavedState::default());
+    let pool = Serf::new(
+        serf,
+        swim,
+        own,
+        admission,
+        &no_saved_state,
+        1,
+        Duration::ZERO,
+    );
     let (mut pool, mut actions) = (pool.unwrap(), Actions::new());
     let alive = Message::Alive(Alive {
         incarnation: 1,
@@ -64,13 +72,13 @@ pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
     let ping = Message::Ping(Ping {
         sequence: 70_000,
         node: "node-1",
-        source: Some(Source {
+        source: Some(PingSource {
             address: address(2),
             node: "node-2",
         }),
     });
     let from = address(2);
-    let mut hear = |message, count| {
+    let mut receive = |message, count| {
         for _ in 0..count {
             actions.clear();
             let input = Input::Swim(swim::Input::Packet { from, message });
@@ -78,20 +86,20 @@ pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
         }
         actions.packets().count()
     };
-    hear(alive, 1);
+    receive(alive, 1);
     // The first acks also piggyback pending broadcasts.
-    assert_eq!(hear(ping, 100), 1);
-    let stats = measure(|| assert_eq!(hear(ping, COUNTED), 1));
+    assert_eq!(receive(ping, 100), 1);
+    let stats = measure(|| assert_eq!(receive(ping, COUNTED), 1));
     assert_eq!(stats.allocations + stats.reallocations, 0, "{stats:?}");
 }
 
 /// Seals and opens the packets of a probe, and a packet long enough to be compressed.
-pub(super) fn a_probe_costs_no_allocation() {
+pub(super) fn probe_does_not_allocate() {
     let address = "127.0.0.9:8301".parse().unwrap();
     let ping = Message::Ping(Ping {
         sequence: 70_000,
         node: "node-1",
-        source: Some(Source {
+        source: Some(PingSource {
             address,
             node: "node-2",
         }),
@@ -107,11 +115,11 @@ pub(super) fn a_probe_costs_no_allocation() {
         meta: &[0xff; 200],
         versions: Versions::OWN,
     });
-    for octets in [None, Some(16), Some(24), Some(32)] {
-        let keyring = octets.map(|octets| Keyring::new(Key::new(&vec![7; octets]).unwrap()));
+    for bytes in [None, Some(16), Some(24), Some(32)] {
+        let keyring = bytes.map(|bytes| Keyring::new(Key::new(&vec![7; bytes]).unwrap()));
         let keyring = Arc::new(ArcSwapOption::from_pointee(keyring));
         for label in ["", "blue"] {
-            let mut codec = Codec::new(settings(label), keyring.clone());
+            let mut codec = PacketCodec::new(settings(label), keyring.clone());
             let (mut payload, mut datagram) = (Vec::new(), Vec::new());
             let mut probe = |count| {
                 for message in [ping, ack, alive].iter().cycle().take(3 * count) {
@@ -127,10 +135,10 @@ pub(super) fn a_probe_costs_no_allocation() {
                     assert_eq!(opened, 1);
                 }
             };
-            probe(WARM);
+            probe(WARM_UP);
             let change = measure(|| probe(COUNTED));
             let allocations = change.allocations + change.reallocations;
-            assert_eq!(allocations, 0, "key of {octets:?}, label {label:?}");
+            assert_eq!(allocations, 0, "key of {bytes:?}, label {label:?}");
         }
     }
 }
@@ -146,7 +154,7 @@ pub(super) fn hostile_input_allocates_little() {
         }
         rejected += 1;
         let id = vector["id"].as_str().unwrap();
-        let octets = HEXLOWER
+        let bytes = HEXLOWER
             .decode(vector["hex"].as_str().unwrap().as_bytes())
             .unwrap();
         let key = vector["key"].as_str();
@@ -156,17 +164,18 @@ pub(super) fn hostile_input_allocates_little() {
         let change = if vector["transport"] == "tcp" {
             measure(|| {
                 let mut assembler = Assembler::new(settings(label), keyring.as_ref());
-                for piece in octets.chunks(1_000) {
+                for piece in bytes.chunks(1_000) {
                     if let Ok(Some(plain)) = assembler.push(piece) {
                         assert!(StreamMessage::decode(plain).is_err(), "{id}");
                     }
                 }
             })
         } else {
-            let mut codec = Codec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)));
-            measure(|| assert!(codec.open(&octets, &mut |_| {}).is_err(), "{id}"))
+            let mut codec =
+                PacketCodec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)));
+            measure(|| assert!(codec.open(&bytes, &mut |_| {}).is_err(), "{id}"))
         };
-        let limit = 2 * octets.len() + (64 << 10);
+        let limit = 2 * bytes.len() + (64 << 10);
         let allocated = change.bytes_allocated;
         assert!(allocated <= limit, "{id}: {allocated} of {limit} octets");
     }
@@ -174,7 +183,7 @@ pub(super) fn hostile_input_allocates_little() {
 }
 
 /// A large announced length reserves nothing: buffers grow only with the data received.
-pub(super) fn an_announced_push_pull_reserves_nothing() {
+pub(super) fn push_pull_header_does_not_preallocate() {
     let mut header = vec![6, 0x83, 0xa5];
     header.extend_from_slice(b"Nodes\xcd\x03\xe8\xacUserStateLen\xcd\xff\xff");
     header.extend_from_slice(b"\xa4Join\xc3\x80\x80\x80");
@@ -187,11 +196,11 @@ pub(super) fn an_announced_push_pull_reserves_nothing() {
 }
 
 /// Uses a compound message, so that the buffers of nested layers are exercised too.
-pub(super) fn a_compound_costs_no_allocation() {
+pub(super) fn compound_does_not_allocate() {
     let mut nack = Vec::new();
     Message::Nack { sequence: 1 }.encode(&mut nack);
     let parts: Vec<&[u8]> = vec![&nack; 255];
-    let mut codec = Codec::new(settings(""), Arc::default());
+    let mut codec = PacketCodec::new(settings(""), Arc::default());
     let (mut payload, mut datagram) = (Vec::new(), Vec::new());
     let mut round = |count| {
         for _ in 0..count {
@@ -204,7 +213,7 @@ pub(super) fn a_compound_costs_no_allocation() {
         }
         assert!(datagram.len() < payload.len() / 2);
     };
-    round(WARM);
+    round(WARM_UP);
     let change = measure(|| round(100));
     assert_eq!(change.allocations + change.reallocations, 0, "compound");
 }

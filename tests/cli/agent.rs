@@ -14,7 +14,7 @@ use herald_client::Transport;
 use herald_client::dns::{self, Question};
 use herald_testkit::Directory;
 
-use super::{LIMIT, ask, command, finish, herald, program, signal};
+use super::{PROCESS_TIMEOUT, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::put;
@@ -46,7 +46,7 @@ async fn configuration_is_validated_without_starting_anything() {
 }
 
 #[tokio::test]
-async fn a_link_that_leads_nowhere_is_not_passed_over() {
+async fn validate_rejects_a_dangling_symlink() {
     let directory = Directory::new();
     directory.write("a.json", r#"{"data_dir": "/tmp"}"#);
     std::os::unix::fs::symlink("/nowhere/b.json", directory.0.join("b.json")).unwrap();
@@ -55,11 +55,13 @@ async fn a_link_that_leads_nowhere_is_not_passed_over() {
     let text = format!(
         "Config validation failed: config: cannot read {path}/b.json: no such file or directory\n"
     );
-    herald(&["validate", path]).await.is(1, "", &text);
+    herald(&["validate", path])
+        .await
+        .assert_output(1, "", &text);
 }
 
 #[tokio::test]
-async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
+async fn validate_rejects_unusable_zone_files() {
     let directory = Directory::new();
     let zones = directory.0.join("zones");
     let configuration = |dns: u16| {
@@ -77,20 +79,20 @@ async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
         zones.display()
     );
     let failed = format!("Config validation failed: {missing}");
-    validate().await.is(1, "", &failed);
+    validate().await.assert_output(1, "", &failed);
     std::fs::create_dir(&zones).unwrap();
-    validate().await.is(0, valid, "");
+    validate().await.assert_output(0, valid, "");
     let zone = zones.join("corp.example.zone");
     std::fs::write(&zone, "$TTL 60\n@ IN NONSENSE x\n").unwrap();
-    let refused = validate().await;
+    let rejected = validate().await;
     let start = format!(
         "Config validation failed: zones_dir: bad zone file {}:2: ",
         zone.display()
     );
     assert!(
-        refused.code == 1 && refused.err.starts_with(&start),
+        rejected.code == 1 && rejected.err.starts_with(&start),
         "{}",
-        refused.err
+        rejected.err
     );
     // Starting an agent fails with the same error.
     let ports = [
@@ -101,7 +103,7 @@ async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
     ];
     let arguments = [&["agent", "-dev", "-config-file", file][..], &ports].concat();
     let started = herald(&arguments).await;
-    let reason = refused.err.split_once("zones_dir: ").unwrap().1;
+    let reason = rejected.err.split_once("zones_dir: ").unwrap().1;
     assert!(
         started.code == 1 && started.err.ends_with(reason),
         "{}",
@@ -109,18 +111,18 @@ async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
     );
     let good = "$TTL 60\n@ IN SOA ns h 1 2 3 4 5\n@ IN NS ns\nns IN A 192.0.2.1\n";
     std::fs::write(&zone, good).unwrap();
-    validate().await.is(0, valid, "");
+    validate().await.assert_output(0, valid, "");
     // With DNS off, the zones are not read.
     std::fs::write(&zone, "nonsense").unwrap();
     configuration(0);
-    validate().await.is(0, valid, "");
+    validate().await.assert_output(0, valid, "");
 }
 
 #[tokio::test]
-async fn what_an_agent_would_not_start_with_is_not_valid() {
+async fn validate_rejects_definitions_that_would_fail_at_startup() {
     let directory = Directory::new();
     let data = directory.0.join("data");
-    for (definitions, complaint) in [
+    for (definitions, expected_error) in [
         (
             r#""service": {"name": "a", "address": "0.0.0.0"}"#,
             Some("Invalid service address"),
@@ -148,12 +150,12 @@ async fn what_an_agent_would_not_start_with_is_not_valid() {
             .replacen('{', &format!("{{{definitions}, "), 1);
         let file = directory.write("agent.json", &text);
         let finished = herald(&["validate", file.to_str().unwrap()]).await;
-        let said = complaint.is_none_or(|complaint| {
+        let reported = expected_error.is_none_or(|expected_error| {
             let start = format!("Config validation failed: {}:1: ", file.display());
-            finished.err.starts_with(&start) && finished.err.contains(complaint)
+            finished.err.starts_with(&start) && finished.err.contains(expected_error)
         });
-        assert!(said, "{}", finished.err);
-        assert_eq!(finished.code, i32::from(complaint.is_some()), "{text}");
+        assert!(reported, "{}", finished.err);
+        assert_eq!(finished.code, i32::from(expected_error.is_some()), "{text}");
     }
     assert!(!data.exists(), "validate writes nothing");
 }
@@ -166,18 +168,18 @@ async fn every_key_that_is_not_supported_yet_is_named() {
     let file = vectors.join("config_all_keys.json");
     let finished = herald(&["validate", file.to_str().unwrap()]).await;
     assert_eq!((finished.code, &*finished.out), (1, ""));
-    let complaints = finished
+    let errors = finished
         .err
         .strip_prefix("Config validation failed: ")
         .unwrap();
-    let place = format!("{}:1: ", file.display());
-    let complaints = complaints.replace(&place, "");
+    let location = format!("{}:1: ", file.display());
+    let errors = errors.replace(&location, "");
     let expected = std::fs::read_to_string(vectors.join("config_all_keys.unsupported")).unwrap();
-    assert_eq!(complaints, expected);
+    assert_eq!(errors, expected);
 }
 
 #[tokio::test]
-async fn an_agent_that_cannot_start_says_why() {
+async fn startup_failures_report_their_cause() {
     let finished = herald(&["agent"]).await;
     assert_eq!(
         (finished.code, finished.err.as_str()),
@@ -240,30 +242,33 @@ async fn an_agent_that_cannot_start_says_why() {
 }
 
 /// An agent running as a child process, whose banner has been read.
-pub(crate) struct Running {
+pub(crate) struct AgentProcess {
     pub(crate) child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     pub(crate) banner: Vec<String>,
 }
 
-impl Running {
+impl AgentProcess {
     pub(crate) async fn start(program: &Path, arguments: &[&str]) -> Self {
-        Self::start_where(program, arguments, &[]).await
+        Self::start_with_env(program, arguments, &[]).await
     }
 
     /// Like `start`, with environment variables.
-    pub(crate) async fn start_where(
+    pub(crate) async fn start_with_env(
         program: &Path,
         arguments: &[&str],
         variables: &[(&str, &str)],
     ) -> Self {
         let mut command = command(program, &["agent"]);
         command.envs(variables.iter().copied());
-        Self::start_by(command, arguments).await
+        Self::start_command(command, arguments).await
     }
 
     /// Starts an agent with `command`, whose last argument must be `agent`.
-    pub(crate) async fn start_by(mut command: tokio::process::Command, arguments: &[&str]) -> Self {
+    pub(crate) async fn start_command(
+        mut command: tokio::process::Command,
+        arguments: &[&str],
+    ) -> Self {
         // The test's arguments come last, so that they override these.
         command
             .args(["-dns-port=0", "-http-port=0", "-node=n1"])
@@ -284,7 +289,7 @@ impl Running {
             }
             panic!("the agent exited: {banner:?}");
         };
-        tokio::time::timeout(LIMIT, read)
+        tokio::time::timeout(PROCESS_TIMEOUT, read)
             .await
             .expect("the agent starts in time");
         Self {
@@ -302,23 +307,23 @@ impl Running {
     /// Returns the banner's port for an interface or a pool.
     pub(crate) fn port(&self, name: &str) -> u16 {
         let name = format!("{name}: ");
-        let mut given = self.banner.iter().filter_map(|line| {
+        let mut ports = self.banner.iter().filter_map(|line| {
             let (_, rest) = line.split_once(&name)?;
             rest.get(..rest.find([',', ')'])?)?.parse().ok()
         });
-        given.next().unwrap()
+        ports.next().unwrap()
     }
 
     /// Sends a DNS query and returns the sorted record data.
-    pub(crate) async fn ask(&self, question: &str) -> Vec<String> {
+    pub(crate) async fn query(&self, question: &str) -> Vec<String> {
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports().1));
         let question: Question = question.parse().unwrap();
-        let answer = dns::ask(server, Transport::Udp, &question, LIMIT).await;
+        let answer = dns::send_query(server, Transport::Udp, &question, PROCESS_TIMEOUT).await;
         answer.unwrap().data()
     }
 
     /// Reads the log until a line contains all of `parts`.
-    pub(crate) async fn line_with(&mut self, parts: &[&str]) {
+    pub(crate) async fn wait_for_line(&mut self, parts: &[&str]) {
         let mut seen = Vec::new();
         let read = async {
             while let Some(line) = self.lines.next_line().await.unwrap() {
@@ -329,13 +334,13 @@ impl Running {
             }
             false
         };
-        let found = tokio::time::timeout(LIMIT, read).await;
+        let found = tokio::time::timeout(PROCESS_TIMEOUT, read).await;
         assert!(found == Ok(true), "no line has {parts:?}: {seen:?}");
     }
 
     /// Reads the log until each entry of `all` has matched a line, in any order. Startup lines
     /// count too.
-    pub(crate) async fn lines_with(&mut self, all: &[&[&str]]) {
+    pub(crate) async fn wait_for_lines(&mut self, all: &[&[&str]]) {
         let mut missing = all.to_vec();
         let mut seen = self.banner.clone();
         let read = async {
@@ -351,22 +356,22 @@ impl Running {
                 seen.push(line.expect("the agent runs"));
             }
         };
-        let found = tokio::time::timeout(LIMIT, read).await;
+        let found = tokio::time::timeout(PROCESS_TIMEOUT, read).await;
         assert!(found.is_ok(), "no line has {missing:?}: {seen:?}");
     }
 
     /// Sends a signal, and returns the exit code, the time until the exit, and the lines logged
     /// after the banner.
-    pub(crate) async fn end(self, name: &str) -> (i32, Duration, Vec<String>) {
+    pub(crate) async fn stop_with(self, name: &str) -> (i32, Duration, Vec<String>) {
         signal(self.child.id().unwrap(), name);
-        self.ended().await
+        self.wait_for_exit().await
     }
 
     /// Waits for the agent to exit, and returns its exit code, the time waited, and its remaining
     /// log lines.
-    pub(crate) async fn ended(mut self) -> (i32, Duration, Vec<String>) {
+    pub(crate) async fn wait_for_exit(mut self) -> (i32, Duration, Vec<String>) {
         let started = herald_base::clock::monotonic();
-        let status = tokio::time::timeout(LIMIT, self.child.wait()).await;
+        let status = tokio::time::timeout(PROCESS_TIMEOUT, self.child.wait()).await;
         let status = status.expect("the agent exits in time").unwrap();
         let elapsed = started.elapsed();
         let mut rest = Vec::new();
@@ -382,14 +387,14 @@ impl Running {
 }
 
 #[tokio::test]
-async fn the_log_tells_of_services_of_files_and_of_checks_that_fail_at_once() {
+async fn configured_services_and_initially_failing_checks_are_logged() {
     let directory = Directory::new();
     let text = r#"{"service": {"name": "my_app", "check": {"id": "alive",
         "tcp": "127.0.0.1:1", "interval": "1h"}}}"#;
     let file = format!("-config-file={}", directory.write("s.json", text).display());
-    let mut agent = Running::start(program(), &["-dev", &file]).await;
+    let mut agent = AgentProcess::start(program(), &["-dev", &file]).await;
     agent
-        .lines_with(&[
+        .wait_for_lines(&[
             &["[INFO]", "service registered", "my_app"],
             &["[WARN]", "my_app", "finds it as my-app"],
             &[
@@ -404,14 +409,14 @@ async fn the_log_tells_of_services_of_files_and_of_checks_that_fail_at_once() {
 }
 
 #[tokio::test]
-async fn the_log_tells_of_a_field_that_a_catalog_registration_misspells() {
-    let mut agent = Running::start(program(), &["-dev"]).await;
+async fn misspelt_field_in_a_catalog_registration_is_logged() {
+    let mut agent = AgentProcess::start(program(), &["-dev"]).await;
     let http = (Ipv4Addr::LOCALHOST, agent.ports().0).into();
     let body = json!({"Node": "n9", "Address": "10.0.0.9", "Service": {"Service": "a", "Prot": 1}});
     let done = put(http, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!((done.status, done.text().trim()), (200, "true"));
     agent
-        .line_with(&[
+        .wait_for_line(&[
             "[WARN]",
             "node \"n9\" by 127.0.0.1:",
             "without Service.Prot (did you mean Port?)",
@@ -421,9 +426,9 @@ async fn the_log_tells_of_a_field_that_a_catalog_registration_misspells() {
 }
 
 #[tokio::test]
-async fn the_banner_has_the_layout_that_operators_know() {
+async fn banner_has_consuls_layout() {
     let id = "11111111-2222-3333-4444-555555555555";
-    let agent = Running::start(program(), &["-dev", "-node-id", id]).await;
+    let agent = AgentProcess::start(program(), &["-dev", "-node-id", id]).await;
     let lines: Vec<&str> = agent.banner.iter().map(String::as_str).collect();
     let version = format!("           Version: '{}'", env!("CARGO_PKG_VERSION"));
     let (http, dns) = agent.ports();
@@ -449,7 +454,7 @@ async fn the_banner_has_the_layout_that_operators_know() {
             "==> Log data will now stream in as it occurs:",
         ]
     );
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
 }
 
 #[tokio::test]
@@ -461,35 +466,36 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
         ("CONSUL_BIND_INTERFACE", "lo"),
         ("HERALD_CLIENT_INTERFACE", "lo"),
     ];
-    let agent = Running::start_where(program(), &arguments, &variables).await;
-    let has = |agent: &Running, text: &str| {
+    let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
+    let has = |agent: &AgentProcess, text: &str| {
         let found = agent.banner.iter().any(|line| line.contains(text));
         assert!(found, "{text} in {:?}", agent.banner);
     };
     has(&agent, "Client Addr: [127.0.0.1] ");
     has(&agent, "Cluster Addr: 127.0.0.1 ");
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
     let template =
         "{{ GetAllInterfaces | include \"network\" \"127.0.0.0/8\" | attr \"address\" }}";
     let arguments = ["-server", "-data-dir", data, "-bind", template];
     // A flag wins over the variable.
     let variables = [("CONSUL_BIND_INTERFACE", "none0")];
-    let agent = Running::start_where(program(), &arguments, &variables).await;
+    let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
     has(&agent, "Cluster Addr: 127.0.0.1 ");
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
     let mut command = command(program(), &["agent", "-dev"]);
     command.env("CONSUL_CLIENT_INTERFACE", "none0");
     let finished = finish(command).await;
-    let complaint = "==> flag -client (CONSUL_CLIENT_INTERFACE): client_addr: address template";
+    let expected_error =
+        "==> flag -client (CONSUL_CLIENT_INTERFACE): client_addr: address template";
     assert!(
-        finished.code == 1 && finished.err.starts_with(complaint),
+        finished.code == 1 && finished.err.starts_with(expected_error),
         "{}",
         finished.err
     );
 }
 
 #[tokio::test]
-async fn pieces_of_configuration_stand_on_the_command_line() {
+async fn hcl_flag_and_config_format_are_honoured() {
     let directory = Directory::new();
     let file = directory.write("c.conf", "datacenter = \"dc8\"");
     let fragment = "ports { serf_wan = -1 }";
@@ -499,35 +505,36 @@ async fn pieces_of_configuration_stand_on_the_command_line() {
         "-config-file",
         file.to_str().unwrap(),
     ];
-    let agent = Running::start(program(), &[&arguments[..], &["-hcl", fragment]].concat()).await;
+    let agent =
+        AgentProcess::start(program(), &[&arguments[..], &["-hcl", fragment]].concat()).await;
     let all = agent.banner.join("\n");
     assert!(
         all.contains("Datacenter: 'dc8'") && all.contains(", WAN: -1)"),
         "{all}"
     );
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
     let finished = herald(&["agent", "-dev", "-config-format=yaml"]).await;
-    let complaint = "invalid value \"yaml\" for flag -config-format: it must be hcl or json";
+    let expected_error = "invalid value \"yaml\" for flag -config-format: it must be hcl or json";
     assert!(
-        finished.code == 1 && finished.err.starts_with(complaint),
+        finished.code == 1 && finished.err.starts_with(expected_error),
         "{}",
         finished.err
     );
 }
 
 /// Maximum time from a signal to the agent's exit.
-const END_MAX: Duration = Duration::from_secs(2);
+const MAX_SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 
 /// Number of agents started per measurement: a busy machine may delay one, but not all.
 const ATTEMPTS: usize = 3;
 
 #[tokio::test]
-async fn signals_end_a_server_within_two_seconds_without_an_error() {
+async fn signals_stop_a_server_cleanly_within_two_seconds() {
     for name in ["TERM", "INT"] {
         let mut shortest = Duration::MAX;
         for _ in 0..ATTEMPTS {
-            let agent = Running::start(program(), &["-dev"]).await;
-            let (code, elapsed, lines) = agent.end(name).await;
+            let agent = AgentProcess::start(program(), &["-dev"]).await;
+            let (code, elapsed, lines) = agent.stop_with(name).await;
             assert_eq!(code, 0, "a requested shutdown exits with 0");
             assert!(
                 lines.last().unwrap().ends_with("agent: Exit code: code=0"),
@@ -537,27 +544,27 @@ async fn signals_end_a_server_within_two_seconds_without_an_error() {
             assert_eq!(failed, None, "nothing went wrong");
             shortest = shortest.min(elapsed);
         }
-        assert!(shortest < END_MAX, "{shortest:?}");
+        assert!(shortest < MAX_SHUTDOWN_TIME, "{shortest:?}");
     }
 }
 
 #[tokio::test]
-async fn neither_blocked_reads_nor_idle_connections_hold_up_the_end() {
+async fn blocked_queries_and_idle_connections_do_not_delay_shutdown() {
     let request = "GET /v1/catalog/nodes?index=1000000&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let mut shortest = Duration::MAX;
     for _ in 0..ATTEMPTS {
-        let agent = Running::start(program(), &["-dev"]).await;
+        let agent = AgentProcess::start(program(), &["-dev"]).await;
         let (http, dns) = agent.ports();
         let mut blocked = TcpStream::connect(("127.0.0.1", http)).await.unwrap();
         blocked.write_all(request.as_bytes()).await.unwrap();
         let silent = TcpStream::connect(("127.0.0.1", http)).await.unwrap();
         let idle = TcpStream::connect(("127.0.0.1", dns)).await.unwrap();
-        let (code, elapsed, _) = agent.end("TERM").await;
+        let (code, elapsed, _) = agent.stop_with("TERM").await;
         assert_eq!(code, 0);
         shortest = shortest.min(elapsed);
         drop((blocked, silent, idle));
     }
-    assert!(shortest < END_MAX, "{shortest:?}");
+    assert!(shortest < MAX_SHUTDOWN_TIME, "{shortest:?}");
 }
 
 #[tokio::test]
@@ -567,37 +574,37 @@ async fn an_agent_that_leaves_on_a_signal_exits_with_0() {
     let file = directory.write("leave.json", text);
     for name in ["TERM", "INT"] {
         let arguments = ["-dev", "-config-file", file.to_str().unwrap()];
-        let agent = Running::start(program(), &arguments).await;
-        assert_eq!(agent.end(name).await.0, 0);
+        let agent = AgentProcess::start(program(), &arguments).await;
+        assert_eq!(agent.stop_with(name).await.0, 0);
     }
 }
 
 #[tokio::test]
-async fn a_hangup_reloads_and_does_not_end_an_agent() {
+async fn sighup_reloads_the_configuration() {
     let directory = Directory::new();
     let file = directory.write("a.json", r#"{"log_level": "info"}"#);
     let arguments = ["-dev", "-config-file", file.to_str().unwrap()];
-    let mut agent = Running::start(program(), &arguments).await;
+    let mut agent = AgentProcess::start(program(), &arguments).await;
     let id = agent.child.id().unwrap();
     directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
     signal(id, "HUP");
-    agent.line_with(&["[INFO]  agent: ", "hangup"]).await;
+    agent.wait_for_line(&["[INFO]  agent: ", "hangup"]).await;
     // The reload has lowered the log level, so the line above was the last one at INFO.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent
-        .line_with(&["[WARN]  agent: ", "take a restart to change: datacenter"])
+        .wait_for_line(&["[WARN]  agent: ", "take a restart to change: datacenter"])
         .await;
     directory.write("a.json", "{\n\"serevr\": true}");
     signal(id, "HUP");
     agent
-        .line_with(&[
+        .wait_for_line(&[
             "[ERROR] agent: ",
             "nothing changed",
             "a.json:2: invalid config key serevr",
         ])
         .await;
-    let (code, _, lines) = agent.end("TERM").await;
+    let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
     // At this level, not even the agent's exit line is logged.
     assert!(
@@ -607,25 +614,25 @@ async fn a_hangup_reloads_and_does_not_end_an_agent() {
 }
 
 #[tokio::test]
-async fn reload_makes_an_agent_read_its_files_again() {
+async fn reload_command_rereads_the_configuration_files() {
     let directory = Directory::new();
     directory.write("web.json", r#"{"service": {"name": "web", "port": 80}}"#);
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     directory.write("db.json", r#"{"service": {"name": "db", "port": 5432}}"#);
-    let finished = ask(&agent, "reload").await;
+    let finished = run_cli(&agent, "reload").await;
     assert_eq!((finished.code, &*finished.err), (0, ""));
     assert_eq!(finished.out, "Configuration reload triggered\n");
-    eventually(async || ask(&agent, "catalog services").await.out == "consul\ndb\nweb\n").await;
+    eventually(async || run_cli(&agent, "catalog services").await.out == "consul\ndb\nweb\n").await;
     directory.write("db.json", r#"{"service": {"name": "db", "port": "5432"}}"#);
-    let finished = ask(&agent, "reload").await;
+    let finished = run_cli(&agent, "reload").await;
     assert_eq!((finished.code, &*finished.out), (1, ""));
-    let complaint =
+    let expected_error =
         "db.json:1: service.port: expected a whole number from 0 to 65535, found string";
     assert!(
         finished
             .err
             .starts_with("Error reloading: Unexpected response code: 500 (")
-            && finished.err.contains(complaint),
+            && finished.err.contains(expected_error),
         "{}",
         finished.err
     );
@@ -638,8 +645,8 @@ async fn the_log_is_written_to_a_file_too() {
     let path = directory.0.join("agent.log");
     let path = path.to_str().unwrap();
     let arguments = ["-dev", "-log-file", path, "-log-rotate-max-files=3"];
-    let agent = Running::start(program(), &arguments).await;
-    let (code, _, lines) = agent.end("TERM").await;
+    let agent = AgentProcess::start(program(), &arguments).await;
+    let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
     let mut files = std::fs::read_dir(&directory.0).unwrap();
     let file = files.next().unwrap().unwrap().path();
@@ -658,7 +665,7 @@ async fn the_log_is_written_to_a_file_too() {
 }
 
 #[tokio::test]
-async fn flags_that_say_off_are_taken() {
+async fn flags_that_disable_unsupported_features_are_accepted() {
     let off = [
         "-dev",
         "-grpc-port=-1",
@@ -666,9 +673,12 @@ async fn flags_that_say_off_are_taken() {
         "-syslog=false",
         "-non-voting-server=false",
     ];
-    Running::start(program(), &off).await.end("TERM").await;
+    AgentProcess::start(program(), &off)
+        .await
+        .stop_with("TERM")
+        .await;
     let finished = herald(&["agent", "-dev", "-primary-gateway=192.0.2.1"]).await;
-    finished.is(
+    finished.assert_output(
         1,
         "",
         "==> flag -primary-gateway: primary_gateways: is not supported yet\n",
@@ -676,18 +686,19 @@ async fn flags_that_say_off_are_taken() {
 }
 
 #[tokio::test]
-async fn the_process_id_is_kept_in_a_file_while_the_agent_runs() {
+async fn pid_file_exists_while_the_agent_runs() {
     let directory = Directory::new();
     let file = directory.0.join("herald.pid");
-    let agent = Running::start(program(), &["-dev", "-pid-file", file.to_str().unwrap()]).await;
+    let agent =
+        AgentProcess::start(program(), &["-dev", "-pid-file", file.to_str().unwrap()]).await;
     let id = agent.child.id().unwrap().to_string();
     assert_eq!(std::fs::read_to_string(&file).unwrap(), id);
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
     assert!(!file.exists());
 }
 
 #[tokio::test]
-async fn a_number_of_servers_that_helps_against_no_failure_is_warned_of() {
+async fn bootstrap_expect_of_two_logs_a_warning() {
     let directory = Directory::new();
     let data = directory.0.to_str().unwrap();
     let arguments = [
@@ -698,12 +709,12 @@ async fn a_number_of_servers_that_helps_against_no_failure_is_warned_of() {
         data,
         "-log-json",
     ];
-    let agent = Running::start(program(), &arguments).await;
-    let said = agent
+    let agent = AgentProcess::start(program(), &arguments).await;
+    let reported = agent
         .banner
         .iter()
         .any(|line| line.starts_with("==> bootstrap_expect is 2"));
-    assert!(said, "{:?}", agent.banner);
+    assert!(reported, "{:?}", agent.banner);
     let logged = agent
         .banner
         .iter()
@@ -714,13 +725,13 @@ async fn a_number_of_servers_that_helps_against_no_failure_is_warned_of() {
         (&logged["@level"], &logged["@module"]),
         (&json!("warn"), &json!("agent"))
     );
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
 }
 
 #[tokio::test]
-async fn a_server_whose_name_cannot_be_that_of_a_name_server_says_so() {
+async fn server_warns_if_its_name_is_not_a_valid_host_name() {
     for (name, warned) in [("a_b", true), ("a.b", true), ("ünï", true), ("a-b1", false)] {
-        let agent = Running::start(program(), &["-dev", "-node", name]).await;
+        let agent = AgentProcess::start(program(), &["-dev", "-node", name]).await;
         let warning = format!("The node name {name:?} is no host name of letters");
         let starting = |start: &str| {
             let start = format!("{start}{warning}");
@@ -735,9 +746,9 @@ async fn a_server_whose_name_cannot_be_that_of_a_name_server_says_so() {
             agent.banner
         );
         // Once the server resolves its own service, it would also be listed as a name server.
-        eventually(async || !agent.ask("consul.service.consul A").await.is_empty()).await;
-        assert_eq!(agent.ask("consul NS").await.is_empty(), warned, "{name}");
-        agent.end("TERM").await;
+        eventually(async || !agent.query("consul.service.consul A").await.is_empty()).await;
+        assert_eq!(agent.query("consul NS").await.is_empty(), warned, "{name}");
+        agent.stop_with("TERM").await;
     }
 }
 
@@ -746,17 +757,17 @@ async fn the_program_behaves_the_same_under_another_name() {
     let directory = Directory::new();
     let link = directory.0.join("consul");
     std::os::unix::fs::symlink(program(), &link).unwrap();
-    let agent = Running::start(&link, &["-dev"]).await;
+    let agent = AgentProcess::start(&link, &["-dev"]).await;
     assert_eq!(agent.banner[0], "==> Starting herald agent...");
     let all = agent.banner.join("\n");
     assert!(!all.contains("Consul"), "{all}");
-    agent.end("INT").await;
+    agent.stop_with("INT").await;
     let finished = finish(command(&link, &["version"])).await;
     assert!(finished.out.starts_with("herald v") && !finished.out.contains("Consul"));
 }
 
 #[tokio::test]
-async fn the_demonstration_checks_what_it_shows() {
+async fn demo_verifies_its_own_output() {
     let finished = herald(&["demo"]).await;
     assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     for part in [
@@ -775,7 +786,7 @@ async fn the_demonstration_checks_what_it_shows() {
 }
 
 #[tokio::test]
-async fn the_demonstration_stays_if_asked_and_says_what_to_type() {
+async fn demo_stay_keeps_running_and_prints_example_commands() {
     let mut child = command(program(), &["demo", "-stay"])
         .stdout(Stdio::piped())
         .spawn()
@@ -789,20 +800,20 @@ async fn the_demonstration_stays_if_asked_and_says_what_to_type() {
         }
         panic!("the demo exited");
     };
-    tokio::time::timeout(LIMIT, read)
+    tokio::time::timeout(PROCESS_TIMEOUT, read)
         .await
         .expect("the demo reaches its last step in time");
     signal(child.id().unwrap(), "TERM");
-    let status = tokio::time::timeout(LIMIT, child.wait()).await;
+    let status = tokio::time::timeout(PROCESS_TIMEOUT, child.wait()).await;
     assert!(status.expect("the demo exits in time").unwrap().success());
 }
 
 #[tokio::test]
-async fn a_signal_sent_twice_at_once_still_lets_the_agent_end_in_order() {
-    let agent = Running::start(program(), &["-dev"]).await;
+async fn duplicate_signal_still_shuts_down_gracefully() {
+    let agent = AgentProcess::start(program(), &["-dev"]).await;
     let id = agent.child.id().unwrap();
     signal(id, "TERM");
-    let (code, _, lines) = agent.end("TERM").await;
+    let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
     assert!(
         !lines.iter().any(|line| line.contains("without waiting")),

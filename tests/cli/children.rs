@@ -9,8 +9,8 @@ use tokio::time::timeout;
 
 use herald_testkit::Directory;
 
-use super::agent::Running;
-use super::{LIMIT, ask, command, finish, herald, program, signal};
+use super::agent::AgentProcess;
+use super::{PROCESS_TIMEOUT, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
@@ -32,15 +32,15 @@ struct Shell {
 
 impl Shell {
     fn start(agent: &TestAgent, line: &str, script: &str) -> Self {
-        Self::start_by(["sh", "-c", line], agent, script)
+        Self::start_command(["sh", "-c", line], agent, script)
     }
 
     /// Starts the script on its own terminal, which receives the input as keystrokes.
     fn on_terminal(agent: &TestAgent, line: &str, script: &str) -> Self {
-        Self::start_by(["script", "-qec", line, "/dev/null"], agent, script)
+        Self::start_command(["script", "-qec", line, "/dev/null"], agent, script)
     }
 
-    fn start_by<const N: usize>(words: [&str; N], agent: &TestAgent, script: &str) -> Self {
+    fn start_command<const N: usize>(words: [&str; N], agent: &TestAgent, script: &str) -> Self {
         let mut command = command(words[0].as_ref(), &words[1..]);
         command
             .env("HERALD", program())
@@ -64,7 +64,7 @@ impl Shell {
             }
             std::io::Result::Ok(())
         };
-        let read = timeout(LIMIT, read).await;
+        let read = timeout(PROCESS_TIMEOUT, read).await;
         assert!(
             matches!(read, Ok(Ok(()))),
             "no {text:?} in {:?}",
@@ -89,7 +89,7 @@ impl Shell {
             .as_mut()
             .unwrap()
             .read_to_string(&mut self.output);
-        timeout(LIMIT, rest)
+        timeout(PROCESS_TIMEOUT, rest)
             .await
             .expect("all processes end")
             .unwrap();
@@ -98,7 +98,7 @@ impl Shell {
 }
 
 #[tokio::test]
-async fn a_daemon_of_a_handler_a_check_or_exec_can_write_even_after_the_agent_has_stopped() {
+async fn daemons_of_handlers_checks_and_exec_can_write_after_the_agent_stops() {
     let directory = Directory::new();
     // For each file that the test creates, the daemon writes more than a pipe holds. It exits when
     // the directory is removed.
@@ -113,13 +113,13 @@ async fn a_daemon_of_a_handler_a_check_or_exec_can_write_even_after_the_agent_ha
         "check": {"name": "c", "args": ["sh", "-c", start("check")], "interval": "1h"},
     });
     let config = directory.write("agent.json", &config.to_string());
-    let mut agent = Running::start(
+    let mut agent = AgentProcess::start(
         program(),
         &["-dev", "-config-file", config.to_str().unwrap()],
     )
     .await;
     agent
-        .lines_with(&[&["started handler"], &["check is now passing"]])
+        .wait_for_lines(&[&["started handler"], &["check is now passing"]])
         .await;
     let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
     eventually(async || {
@@ -136,13 +136,13 @@ async fn a_daemon_of_a_handler_a_check_or_exec_can_write_even_after_the_agent_ha
         eventually(async || ["handler", "check", "exec"].iter().all(has_written)).await;
     };
     all_wrote("running").await;
-    agent.end("TERM").await;
+    agent.stop_with("TERM").await;
     all_wrote("stopped").await;
 }
 
 #[tokio::test]
-async fn lock_and_container_pass_signals_on() {
-    let agent = TestAgent::settled().await;
+async fn lock_and_container_forward_signals() {
+    let agent = TestAgent::start_registered().await;
     let names = ["HUP", "QUIT", "USR1", "USR2", "ALRM", "WINCH"];
     // The worker ignores the signals, and the shell waits again after each trap.
     let script = format!(
@@ -164,8 +164,8 @@ async fn lock_and_container_pass_signals_on() {
 }
 
 #[tokio::test]
-async fn no_worker_outlives_a_watch_or_container_that_a_signal_ends() {
-    let agent = TestAgent::settled().await;
+async fn no_worker_outlives_a_signalled_watch_or_container() {
+    let agent = TestAgent::start_registered().await;
     for runner in [WATCH, CONTAINER] {
         for name in ["TERM", "HUP", "KILL"] {
             let line = format!("exec {runner} \"$SCRIPT\"");
@@ -188,8 +188,8 @@ async fn no_worker_outlives_a_watch_or_container_that_a_signal_ends() {
 }
 
 #[tokio::test]
-async fn a_program_inherits_what_nohup_ignores_and_no_blocked_signal() {
-    let agent = TestAgent::settled().await;
+async fn child_inherits_ignored_sighup_and_no_blocked_signals() {
+    let agent = TestAgent::start_registered().await;
     for runner in ["lock -shell=false p", "container"] {
         let line = format!("nohup $HERALD {runner} grep -E '^Sig(Blk|Ign)' /proc/self/status");
         let output = Shell::start(&agent, &line, "").finish().await;
@@ -205,7 +205,7 @@ async fn a_program_inherits_what_nohup_ignores_and_no_blocked_signal() {
 
 #[tokio::test]
 async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     agent.put("/v1/kv/k", json!("x".repeat(200_000))).await;
     let script = "exec 3<&0; sleep 60 >/dev/null 2>&1 & echo $!; exit 1";
     let output = Shell::start(&agent, &format!("{WATCH} \"$SCRIPT\""), script)
@@ -216,15 +216,17 @@ async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
 }
 
 #[tokio::test]
-async fn a_real_time_signal_that_ends_the_program_of_a_container_is_its_exit_code() {
+async fn container_exit_code_reflects_a_real_time_signal() {
     let arguments = ["container", "sh", "-c", "kill -40 $$"];
-    finish(command(program(), &arguments)).await.is(168, "", "");
+    finish(command(program(), &arguments))
+        .await
+        .assert_output(168, "", "");
 }
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
-async fn a_program_can_ask_at_the_terminal_which_then_returns_to_the_caller() {
-    let agent = TestAgent::settled().await;
+async fn child_can_prompt_on_the_terminal_which_then_returns_to_the_caller() {
+    let agent = TestAgent::start_registered().await;
     for runner in [LOCK, "$HERALD lock -pass-stdin p", WATCH, CONTAINER] {
         let line = format!("{runner} \"$SCRIPT\"; read next; echo then $next");
         let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
@@ -237,14 +239,16 @@ async fn a_program_can_ask_at_the_terminal_which_then_returns_to_the_caller() {
         shell.expect("then more").await;
         shell.finish().await;
     }
-    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    run_cli(&agent, "kv get -recurse")
+        .await
+        .assert_output(0, "", "");
     agent.stop().await;
 }
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
 async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_caller() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let line = format!("trap 'echo interrupted' INT; {LOCK} \"$SCRIPT\"; stty -a");
     let mut shell = Shell::on_terminal(&agent, &line, &format!("sleep 60 & {PROMPT}"));
     shell.expect("asking").await;
@@ -254,25 +258,29 @@ async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_
         output.contains("interrupted") && output.contains(" echo "),
         "{output}"
     );
-    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    run_cli(&agent, "kv get -recurse")
+        .await
+        .assert_output(0, "", "");
     agent.stop().await;
 }
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
 async fn a_background_lock_whose_program_needs_the_terminal_is_released() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let line = format!("set -m; {LOCK} \"$SCRIPT\" & wait");
     let output = Shell::on_terminal(&agent, &line, PROMPT).finish().await;
     assert!(output.contains("it needs the terminal"), "{output}");
-    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    run_cli(&agent, "kv get -recurse")
+        .await
+        .assert_output(0, "", "");
     agent.stop().await;
 }
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
 async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let line = format!("set -m; {WATCH} \"$SCRIPT\"; echo suspended; fg");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
     shell.expect("asking").await;
@@ -286,7 +294,7 @@ async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
-async fn a_handler_that_asks_at_the_terminal_of_its_agent_fails_at_once() {
+async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let config = json!({"watches": [{"type": "nodes", "args": ["sh", "-c", PROMPT]}],
         "ports": {"dns": -1, "http": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
@@ -305,7 +313,7 @@ async fn a_handler_that_asks_at_the_terminal_of_its_agent_fails_at_once() {
 
 #[tokio::test]
 async fn a_program_gets_the_terminal_behind_a_wrapper_that_never_stops() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let line = format!("{LOCK} 'exec timeout --foreground 600 sh -c \"$SCRIPT\"'; true");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
     shell.expect("asking").await;

@@ -1,18 +1,18 @@
 //! Cluster membership commands: the requests they send and the output they print.
 
 use super::{Finished, herald};
-use crate::support::script::{Script, status};
+use crate::support::script::{ScriptedServer, status};
 
 /// Runs a command against a server with these scripted responses. Also returns the request lines it
 /// received.
-async fn against(answers: &[String], arguments: &[&str]) -> (Finished, Vec<String>) {
-    let mut script = Script::start(answers.to_vec()).await;
+async fn run_scripted(responses: &[String], arguments: &[&str]) -> (Finished, Vec<String>) {
+    let mut script = ScriptedServer::start(responses.to_vec()).await;
     let address = format!("-http-addr={}", script.address);
     // Flag parsing stops at the first positional argument.
     let (command, rest) = arguments.split_first().unwrap();
     let finished = herald(&[&[*command, &address], rest].concat()).await;
     let mut requests = Vec::new();
-    for _ in answers {
+    for _ in responses {
         let request = script.request().await;
         let line = request.lines().next().unwrap();
         requests.push(line.trim_end_matches(" HTTP/1.1").to_owned());
@@ -37,8 +37,8 @@ const MEMBERS: &str = r#"[
 ]"#;
 
 #[tokio::test]
-async fn members_are_listed_by_segment_and_name_and_others_by_what_is_known() {
-    let (finished, requests) = against(&[ok(MEMBERS)], &["members"]).await;
+async fn members_are_sorted_by_segment_and_name_including_unknown_types() {
+    let (finished, requests) = run_scripted(&[ok(MEMBERS)], &["members"]).await;
     let table = "\
 Node    Address         Status   Type     Build         Protocol  DC   Segment
 p1      10.0.0.1:8301   alive    server   herald/9.9.9  2         dc1  <all>
@@ -46,24 +46,25 @@ a-serf  [fd00::5]:7946  alive    unknown
 p2      10.0.0.2:8301   failed   client   1.8.7         2         dc1  <default>
 p3      10.0.0.3:8301   leaving  client   1.9.0         2         dc1  alpha
 ";
-    finished.is(0, table, "");
+    finished.assert_output(0, table, "");
     assert_eq!(requests, ["GET /v1/agent/members?segment=_all"]);
-    let (finished, _) = against(&[ok(MEMBERS)], &["members", "-detailed", "-status=^alive$"]).await;
+    let (finished, _) =
+        run_scripted(&[ok(MEMBERS)], &["members", "-detailed", "-status=^alive$"]).await;
     let table = "\
 Node    Address         Status  Tags
 p1      10.0.0.1:8301   alive   build=1.8.7:herald,dc=dc1,id=i1,impl=herald/9.9.9,role=consul,segment=<all>
 a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 ";
-    finished.is(0, table, "");
+    finished.assert_output(0, table, "");
     // Without a WAN pool, the API returns `null`.
-    let (finished, requests) = against(&[ok("null")], &["members", "-wan"]).await;
-    finished.is(2, "", "");
+    let (finished, requests) = run_scripted(&[ok("null")], &["members", "-wan"]).await;
+    finished.assert_output(2, "", "");
     assert_eq!(requests, ["GET /v1/agent/members?segment=_all&wan=1"]);
 }
 
 #[tokio::test]
-async fn joining_counts_who_was_reached() {
-    let refused = status(
+async fn join_counts_the_addresses_it_reached() {
+    let failure = status(
         "500 Internal Server Error",
         "1 error occurred:\n\t* Failed to join x: no\n\n",
     );
@@ -74,53 +75,53 @@ async fn joining_counts_who_was_reached() {
         )
     };
     let arguments = ["join", "10.0.0.9:8301", "n2"];
-    let (finished, requests) = against(&[refused.clone(), ok("")], &arguments).await;
+    let (finished, requests) = run_scripted(&[failure.clone(), ok("")], &arguments).await;
     let text = "Successfully joined cluster by contacting 1 nodes.\n";
-    finished.is(0, text, &error("10.0.0.9:8301"));
+    finished.assert_output(0, text, &error("10.0.0.9:8301"));
     let paths = [
         "PUT /v1/agent/join/10.0.0.9%3A8301",
         "PUT /v1/agent/join/n2",
     ];
     assert_eq!(requests, paths);
-    let (finished, requests) = against(&[refused], &["join", "-wan", "n2"]).await;
+    let (finished, requests) = run_scripted(&[failure], &["join", "-wan", "n2"]).await;
     let text = error("n2") + "Failed to join any nodes.\n";
-    finished.is(1, "", &text);
+    finished.assert_output(1, "", &text);
     assert_eq!(requests, ["PUT /v1/agent/join/n2?wan=1"]);
     let text = "At least one address to join must be specified.\n";
-    herald(&["join"]).await.is(1, "", text);
+    herald(&["join"]).await.assert_output(1, "", text);
 }
 
 #[tokio::test]
-async fn leaving_is_asked_for_and_confirmed() {
-    let (finished, requests) = against(&[ok("")], &["leave"]).await;
-    finished.is(0, "Graceful leave complete\n", "");
+async fn leave_sends_the_request_and_reports_the_result() {
+    let (finished, requests) = run_scripted(&[ok("")], &["leave"]).await;
+    finished.assert_output(0, "Graceful leave complete\n", "");
     assert_eq!(requests, ["PUT /v1/agent/leave"]);
-    let refused = status("500 Internal Server Error", "no");
-    let (finished, _) = against(&[refused], &["leave"]).await;
-    finished.is(1, "", "Error leaving: Unexpected response code: 500 (no)\n");
+    let failure = status("500 Internal Server Error", "no");
+    let (finished, _) = run_scripted(&[failure], &["leave"]).await;
+    finished.assert_output(1, "", "Error leaving: Unexpected response code: 500 (no)\n");
 }
 
 #[tokio::test]
-async fn a_failed_member_is_forced_to_leave_without_a_word() {
-    let (finished, requests) = against(&[ok("")], &["force-leave", "n2"]).await;
-    finished.is(0, "", "");
+async fn force_leave_prints_nothing_on_success() {
+    let (finished, requests) = run_scripted(&[ok("")], &["force-leave", "n2"]).await;
+    finished.assert_output(0, "", "");
     assert_eq!(requests, ["PUT /v1/agent/force-leave/n2"]);
     let unknown = "agent: No node found with name 'x'";
-    let answer = status("500 Internal Server Error", unknown);
-    let (finished, requests) = against(&[answer], &["force-leave", "-prune", "x"]).await;
+    let response = status("500 Internal Server Error", unknown);
+    let (finished, requests) = run_scripted(&[response], &["force-leave", "-prune", "x"]).await;
     let text = format!("Error force leaving: Unexpected response code: 500 ({unknown})\n");
-    finished.is(1, "", &text);
+    finished.assert_output(1, "", &text);
     assert_eq!(requests, ["PUT /v1/agent/force-leave/x?prune=1"]);
     let text = "A single node name must be specified to force leave.\n";
     for arguments in [&["force-leave"][..], &["force-leave", "a", "b"]] {
-        herald(arguments).await.is(1, "", text);
+        herald(arguments).await.assert_output(1, "", text);
     }
 }
 
 #[tokio::test]
-async fn a_sent_event_is_named_by_its_id() {
+async fn event_prints_the_id_of_the_fired_event() {
     let id = "8564f27e-7537-960e-8a71-51df980b6240";
-    let answer = ok(&format!(r#"{{"ID": "{id}", "Name": "a b"}}"#));
+    let response = ok(&format!(r#"{{"ID": "{id}", "Name": "a b"}}"#));
     let arguments = [
         "event",
         "-name=a b",
@@ -129,14 +130,14 @@ async fn a_sent_event_is_named_by_its_id() {
         "-tag=v",
         "payload",
     ];
-    let (finished, requests) = against(&[answer], &arguments).await;
-    finished.is(0, &format!("Event ID: {id}\n"), "");
+    let (finished, requests) = run_scripted(&[response], &arguments).await;
+    finished.assert_output(0, &format!("Event ID: {id}\n"), "");
     let path = "PUT /v1/event/fire/a%20b?node=%5En&service=w&tag=v";
     assert_eq!(requests, [path]);
-    let refused = status("400 Bad Request", "Invalid node filter: x");
-    let (finished, _) = against(&[refused], &["event", "-name", "a", "-node=["]).await;
+    let failure = status("400 Bad Request", "Invalid node filter: x");
+    let (finished, _) = run_scripted(&[failure], &["event", "-name", "a", "-node=["]).await;
     let text = "Error firing event: Unexpected response code: 400 (Invalid node filter: x)\n";
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     for (arguments, text) in [
         (&["event"][..], "Event name must be specified\n"),
         (
@@ -148,7 +149,7 @@ async fn a_sent_event_is_named_by_its_id() {
             "Too many command line arguments.\n",
         ),
     ] {
-        herald(arguments).await.is(1, "", text);
+        herald(arguments).await.assert_output(1, "", text);
     }
 }
 
@@ -160,21 +161,21 @@ async fn keys_are_listed_by_pool() {
         {"WAN": false, "Datacenter": "dc1", "Segment": "", "Messages": {"n2": "cut"},
          "Keys": {"Yg==": 1, "YQ==": 2}, "PrimaryKeys": {"YQ==": 2}, "NumNodes": 2}]"#;
     let (finished, requests) =
-        against(&[ok(pools)], &["keyring", "-list", "-relay-factor=2"]).await;
+        run_scripted(&[ok(pools)], &["keyring", "-list", "-relay-factor=2"]).await;
     let text = "==> Gathering installed encryption keys...\n\nWAN:\n  YQ== [1/1]\n\n\
                 dc1 (LAN):\n  ===> n2: cut\n  YQ== [2/2]\n  Yg== [1/2]\n";
-    finished.is(0, text, "");
+    finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/operator/keyring?relay-factor=2"]);
     let (finished, requests) =
-        against(&[ok(pools)], &["keyring", "-list-primary", "-local-only"]).await;
+        run_scripted(&[ok(pools)], &["keyring", "-list-primary", "-local-only"]).await;
     let text = "==> Gathering installed primary encryption keys...\n\nWAN:\n  YQ== [1/1]\n\n\
                 dc1 (LAN):\n  ===> n2: cut\n  YQ== [2/2]\n";
-    finished.is(0, text, "");
+    finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/operator/keyring?local-only=true"]);
 }
 
 #[tokio::test]
-async fn keys_are_changed_with_a_method_for_each_change() {
+async fn each_keyring_operation_uses_its_http_method() {
     for (flag, text, method) in [
         (
             "-install=YQ==",
@@ -192,20 +193,20 @@ async fn keys_are_changed_with_a_method_for_each_change() {
             "DELETE",
         ),
     ] {
-        let (finished, requests) = against(&[ok("")], &["keyring", flag]).await;
-        finished.is(0, text, "");
+        let (finished, requests) = run_scripted(&[ok("")], &["keyring", flag]).await;
+        finished.assert_output(0, text, "");
         assert_eq!(requests, [format!("{method} /v1/operator/keyring")]);
-        let refused = status("500 Internal Server Error", "1 error occurred:\n\t* x\n\n");
-        let (finished, _) = against(&[refused], &["keyring", flag]).await;
+        let failure = status("500 Internal Server Error", "1 error occurred:\n\t* x\n\n");
+        let (finished, _) = run_scripted(&[failure], &["keyring", flag]).await;
         let error = "error: Unexpected response code: 500 (1 error occurred:\n\t* x\n\n)\n";
-        finished.is(1, text, error);
+        finished.assert_output(1, text, error);
     }
     let text = "keyring needs one of -install, -list, -list-primary, -remove and -use\n";
-    herald(&["keyring"]).await.is(1, "", text);
+    herald(&["keyring"]).await.assert_output(1, "", text);
     let text = "Only a single action is allowed\n";
     herald(&["keyring", "-list", "-use=a"])
         .await
-        .is(1, "", text);
+        .assert_output(1, "", text);
 }
 
 const NODES: &str = r#"[
@@ -214,28 +215,28 @@ const NODES: &str = r#"[
     {"Node": "n2", "Segment": "", "Coord":
      {"Vec": [0.003, 0.004, 0, 0, 0, 0, 0, 0], "Error": 1, "Adjustment": 0.001, "Height": 0.00001}}
 ]"#;
-const ITSELF: &str = r#"{"Config": {"NodeName": "n1", "Datacenter": "dc1"}}"#;
+const AGENT_SELF: &str = r#"{"Config": {"NodeName": "n1", "Datacenter": "dc1"}}"#;
 
 #[tokio::test]
-async fn round_trip_times_follow_from_coordinates() {
-    let (finished, requests) = against(&[ok(NODES)], &["rtt", "n1", "n2"]).await;
+async fn rtt_is_computed_from_coordinates() {
+    let (finished, requests) = run_scripted(&[ok(NODES)], &["rtt", "n1", "n2"]).await;
     let text = "Estimated n1 <-> n2 rtt: 6.020 ms (using LAN coordinates)\n";
-    finished.is(0, text, "");
+    finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/coordinate/nodes"]);
-    let (finished, requests) = against(&[ok(ITSELF), ok(NODES)], &["rtt", "n2"]).await;
+    let (finished, requests) = run_scripted(&[ok(AGENT_SELF), ok(NODES)], &["rtt", "n2"]).await;
     let text = "Estimated n2 <-> n1 rtt: 6.020 ms (using LAN coordinates)\n";
-    finished.is(0, text, "");
+    finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/agent/self", "GET /v1/coordinate/nodes"]);
-    let (finished, _) = against(&[ok(NODES)], &["rtt", "n1", "x"]).await;
-    finished.is(1, "", "Could not find a coordinate for node \"x\"\n");
+    let (finished, _) = run_scripted(&[ok(NODES)], &["rtt", "n1", "x"]).await;
+    finished.assert_output(1, "", "Could not find a coordinate for node \"x\"\n");
     let text = "One or two node names must be specified\n";
     for arguments in [&["rtt"][..], &["rtt", "a", "b", "c"]] {
-        herald(arguments).await.is(1, "", text);
+        herald(arguments).await.assert_output(1, "", text);
     }
 }
 
 #[tokio::test]
-async fn servers_of_other_datacenters_are_named_with_theirs() {
+async fn rtt_wan_takes_names_with_a_datacenter() {
     let area = |datacenter: &str, area: &str| {
         let entry = NODES.replace("0.00001", "0.00002");
         format!(r#"{{"Datacenter": "{datacenter}", "AreaID": "{area}", "Coordinates": {entry}}}"#)
@@ -248,37 +249,37 @@ async fn servers_of_other_datacenters_are_named_with_theirs() {
         area("dc2", "other")
     );
     let arguments = ["rtt", "-wan", "n1.dc1", "n2.dc2"];
-    let (finished, requests) = against(&[ok(&areas)], &arguments).await;
+    let (finished, requests) = run_scripted(&[ok(&areas)], &arguments).await;
     let text = "Estimated n1.dc1 <-> n2.dc2 rtt: 6.040 ms (using WAN coordinates)\n";
-    finished.is(0, text, "");
+    finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/coordinate/datacenters"]);
-    let (finished, _) = against(&[ok(ITSELF), ok(&areas)], &["rtt", "-wan", "n1.dc1"]).await;
+    let (finished, _) =
+        run_scripted(&[ok(AGENT_SELF), ok(&areas)], &["rtt", "-wan", "n1.dc1"]).await;
     let text = "Estimated n1.dc1 <-> n1.dc1 rtt: 0.040 ms (using WAN coordinates)\n";
-    finished.is(0, text, "");
-    let (finished, _) = against(&[ok(&areas)], &["rtt", "-wan", "n1.dc1", "n1.dc3"]).await;
-    finished.is(1, "", "Could not find a coordinate for node \"n1.dc3\"\n");
+    finished.assert_output(0, text, "");
+    let (finished, _) = run_scripted(&[ok(&areas)], &["rtt", "-wan", "n1.dc1", "n1.dc3"]).await;
+    finished.assert_output(1, "", "Could not find a coordinate for node \"n1.dc3\"\n");
     let text = "Node names must be specified as <node name>.<datacenter> with -wan\n";
-    herald(&["rtt", "-wan", "n1"]).await.is(1, "", text);
+    herald(&["rtt", "-wan", "n1"])
+        .await
+        .assert_output(1, "", text);
 }
 
 #[tokio::test]
-async fn the_list_of_peers_takes_the_flags_of_reads() {
+async fn list_peers_accepts_read_flags() {
     let agent = crate::support::agent::TestAgent::start().await;
-    let stale = super::ask(&agent, "operator raft list-peers -stale").await;
+    let stale = super::run_cli(&agent, "operator raft list-peers -stale").await;
     assert!(stale.code == 0 && stale.out.contains("leader"), "{stale:?}");
-    let elsewhere = super::ask(&agent, "operator raft list-peers -datacenter=dc9").await;
-    assert!(
-        elsewhere.err.contains("No path to datacenter"),
-        "{elsewhere:?}"
-    );
+    let remote = super::run_cli(&agent, "operator raft list-peers -datacenter=dc9").await;
+    assert!(remote.err.contains("No path to datacenter"), "{remote:?}");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_server_without_a_cluster_says_so_instead_of_listing_nobody() {
-    let script = Script::start(vec![ok(r#"{"Servers": [], "Index": 0}"#)]).await;
+async fn list_peers_fails_on_a_server_without_a_cluster() {
+    let script = ScriptedServer::start(vec![ok(r#"{"Servers": [], "Index": 0}"#)]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["operator", "raft", "list-peers", &address]).await;
     let text = "Error getting the servers: this server is in no cluster yet\n";
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
 }

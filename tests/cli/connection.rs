@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 
 use herald_testkit::Directory;
 
-use super::{ask, herald, herald_with};
+use super::{herald, herald_with, run_cli};
 use crate::support::agent::TestAgent;
-use crate::support::front::{Authority, Front};
-use crate::support::script::{Script, status};
+use crate::support::proxy::{Proxy, TestCa};
+use crate::support::script::{ScriptedServer, status};
 
 /// Returns the expected output of `members` for a test agent.
-fn members(agent: &TestAgent) -> String {
+fn members_output(agent: &TestAgent) -> String {
     let address = agent.lan().to_string();
     format!(
         "Node  {:width$}  Status  Type    Build         Protocol  DC   Segment\n\
@@ -22,51 +22,53 @@ fn members(agent: &TestAgent) -> String {
 }
 
 /// Starts an agent behind a TLS proxy with a certificate for `name`.
-async fn behind_tls(name: &str, clients: Option<&Authority>) -> (TestAgent, Authority, Front) {
-    let (agent, authority) = (TestAgent::start().await, Authority::new());
-    let front = Front::tls(agent.http_address(), &authority, name, clients).await;
-    (agent, authority, front)
+async fn behind_tls(name: &str, clients: Option<&TestCa>) -> (TestAgent, TestCa, Proxy) {
+    let (agent, authority) = (TestAgent::start().await, TestCa::new());
+    let proxy = Proxy::tls(agent.http_address(), &authority, name, clients).await;
+    (agent, authority, proxy)
 }
 
 #[tokio::test]
-async fn an_agent_is_asked_over_tls() {
-    let (agent, authority, front) = behind_tls("127.0.0.1", None).await;
-    let address = format!("-http-addr=https://{}", front.address);
+async fn command_connects_over_tls() {
+    let (agent, authority, proxy) = behind_tls("127.0.0.1", None).await;
+    let address = format!("-http-addr=https://{}", proxy.address);
     let file = format!("-ca-file={}", authority.path("ca.pem").display());
     let directory = format!("-ca-path={}", authority.path("").display());
     for trusted in [&file, &directory] {
         let finished = herald(&["members", &address, trusted]).await;
-        finished.is(0, &members(&agent), "");
+        finished.assert_output(0, &members_output(&agent), "");
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_agent_whose_authority_is_not_trusted_is_told_nothing() {
-    let (agent, _, front) = behind_tls("127.0.0.1", None).await;
-    let other = Authority::new();
-    let address = format!("-http-addr=https://{}", front.address);
+async fn untrusted_server_certificate_is_rejected() {
+    let (agent, _, proxy) = behind_tls("127.0.0.1", None).await;
+    let other = TestCa::new();
+    let address = format!("-http-addr=https://{}", proxy.address);
     let file = format!("-ca-file={}", other.path("ca.pem").display());
     let text = format!(
         "Error querying agent: Get \"https://{}/v1/agent/self\": tls: certificate is signed by an \
          authority that is not trusted here\n",
-        front.address
+        proxy.address
     );
-    herald(&["info", &address, &file]).await.is(1, "", &text);
+    herald(&["info", &address, &file])
+        .await
+        .assert_output(1, "", &text);
     let plain = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["members", &plain, &file]).await;
     let notice = format!(
         "-ca-file has no effect: {} is queried without TLS\n",
         agent.http_address()
     );
-    finished.is(0, &members(&agent), &notice);
+    finished.assert_output(0, &members_output(&agent), &notice);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn the_certificate_must_be_for_the_name_expected() {
-    let (agent, authority, front) = behind_tls("agent.internal", None).await;
-    let address = format!("-http-addr=https://{}", front.address);
+async fn certificate_must_match_the_server_name() {
+    let (agent, authority, proxy) = behind_tls("agent.internal", None).await;
+    let address = format!("-http-addr=https://{}", proxy.address);
     let file = format!("-ca-file={}", authority.path("ca.pem").display());
     let finished = herald(&["members", &address, &file]).await;
     assert_eq!((finished.code, finished.out.as_str()), (1, ""));
@@ -77,39 +79,39 @@ async fn the_certificate_must_be_for_the_name_expected() {
     );
     let name = "-tls-server-name=agent.internal";
     let finished = herald(&["members", &address, &file, name]).await;
-    finished.is(0, &members(&agent), "");
+    finished.assert_output(0, &members_output(&agent), "");
     let finished = herald(&["members", &address, &file, "-tls-server-name=a b"]).await;
     let text = "server name \"a b\" is neither a host name nor an IP address\n";
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_agent_may_ask_for_a_certificate() {
-    let clients = Authority::new();
+async fn client_certificate_is_presented_when_required() {
+    let clients = TestCa::new();
     clients.sign("operator");
-    let (agent, authority, front) = behind_tls("127.0.0.1", Some(&clients)).await;
-    let address = format!("-http-addr=https://{}", front.address);
+    let (agent, authority, proxy) = behind_tls("127.0.0.1", Some(&clients)).await;
+    let address = format!("-http-addr=https://{}", proxy.address);
     let file = format!("-ca-file={}", authority.path("ca.pem").display());
     let finished = herald(&["members", &address, &file]).await;
     assert_eq!((finished.code, finished.out.as_str()), (1, ""));
     let certificate = format!("-client-cert={}", clients.path("operator.pem").display());
     let key = format!("-client-key={}", clients.path("operator.key").display());
     let finished = herald(&["members", &address, &file, &certificate, &key]).await;
-    finished.is(0, &members(&agent), "");
+    finished.assert_output(0, &members_output(&agent), "");
     let finished = herald(&["members", &address, &file, &certificate]).await;
     let text = "a client certificate and its key are given together or not at all\n";
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn variables_say_the_same_as_flags() {
-    let clients = Authority::new();
+async fn environment_variables_are_equivalent_to_flags() {
+    let clients = TestCa::new();
     clients.sign("operator");
-    let (agent, authority, front) = behind_tls("agent.internal", Some(&clients)).await;
-    let address = front.address.to_string();
-    let path = |authority: &Authority, name| authority.path(name).display().to_string();
+    let (agent, authority, proxy) = behind_tls("agent.internal", Some(&clients)).await;
+    let address = proxy.address.to_string();
+    let path = |authority: &TestCa, name| authority.path(name).display().to_string();
     for prefix in ["CONSUL_", "HERALD_"] {
         let variables = [
             ("HTTP_ADDR", address.clone()),
@@ -123,36 +125,38 @@ async fn variables_say_the_same_as_flags() {
         .map(|(name, value)| (format!("{prefix}{name}"), value));
         let variables = variables.each_ref().map(|(k, v)| (k.as_str(), v.as_str()));
         let finished = herald_with(&variables, &["members"]).await;
-        finished.is(0, &members(&agent), "");
+        finished.assert_output(0, &members_output(&agent), "");
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn checking_certificates_can_be_given_up() {
-    let (agent, _, front) = behind_tls("elsewhere", None).await;
-    let address = format!("https://{}", front.address);
+async fn certificate_verification_can_be_disabled() {
+    let (agent, _, proxy) = behind_tls("elsewhere", None).await;
+    let address = format!("https://{}", proxy.address);
     let variables = [
         ("CONSUL_HTTP_ADDR", address.as_str()),
         ("CONSUL_HTTP_SSL_VERIFY", "false"),
     ];
     let finished = herald_with(&variables, &["members"]).await;
-    finished.is(0, &members(&agent), "");
+    finished.assert_output(0, &members_output(&agent), "");
     let variables = [variables[0], ("HERALD_HTTP_SSL_VERIFY", "maybe")];
     let text = "HERALD_HTTP_SSL_VERIFY: \"maybe\" is neither true nor false\n";
     let finished = herald_with(&variables, &["members"]).await;
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn files_that_cannot_be_used_are_named() {
+async fn unusable_ca_files_are_named_in_the_error() {
     let directory = Directory::new();
     let empty = directory.write("empty.pem", "nothing here\n");
     let address = "-http-addr=https://127.0.0.1:9";
     let file = format!("-ca-file={}", empty.display());
     let text = format!("no authorities in {}\n", empty.display());
-    herald(&["info", address, &file]).await.is(1, "", &text);
+    herald(&["info", address, &file])
+        .await
+        .assert_output(1, "", &text);
     let finished = herald(&["info", address, "-ca-file=/nowhere/ca.pem"]).await;
     assert!(
         finished.code == 1
@@ -174,30 +178,30 @@ async fn files_that_cannot_be_used_are_named() {
 }
 
 #[tokio::test]
-async fn an_agent_is_asked_through_a_unix_socket() {
+async fn command_connects_through_a_unix_socket() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
     let path = directory.0.join("herald.sock");
-    let _front = Front::unix(&path, agent.http_address());
+    let _proxy = Proxy::unix(&path, agent.http_address());
     let address = format!("unix://{}", path.display());
     let finished = herald(&["members", "-http-addr", &address]).await;
-    finished.is(0, &members(&agent), "");
+    finished.assert_output(0, &members_output(&agent), "");
     let finished = herald_with(&[("CONSUL_HTTP_ADDR", &address)], &["members"]).await;
-    finished.is(0, &members(&agent), "");
+    finished.assert_output(0, &members_output(&agent), "");
     let text = "Error querying agent: Get \"unix:///nowhere/x.sock/v1/agent/self\": dial unix \
                 /nowhere/x.sock: connect: no such file or directory\n";
     let finished = herald(&["info", "-http-addr=unix:///nowhere/x.sock"]).await;
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn who_asks_is_said_in_headers() {
+async fn credentials_are_sent_in_headers() {
     let directory = Directory::new();
     let file = directory.write("token", " from-file \n");
     let file = file.to_str().unwrap();
-    let answers = vec![status("200 OK", "[]"); 5];
-    let mut script = Script::start(answers).await;
+    let responses = vec![status("200 OK", "[]"); 5];
+    let mut script = ScriptedServer::start(responses).await;
     let address = script.address.to_string();
     let command = ["catalog", "datacenters"];
     for (variables, arguments, expected) in [
@@ -230,21 +234,21 @@ async fn who_asks_is_said_in_headers() {
         let mut all = vec![("CONSUL_HTTP_ADDR", address.as_str())];
         all.extend(variables);
         let finished = herald_with(&all, &[&command[..], arguments].concat()).await;
-        finished.is(0, "", "");
+        finished.assert_output(0, "", "");
         let request = script.request().await;
-        let said = request.lines().any(|line| line == expected);
-        assert!(said, "{expected} in {request}");
+        let found = request.lines().any(|line| line == expected);
+        assert!(found, "{expected} in {request}");
     }
 }
 
 #[tokio::test]
-async fn the_rpc_address_of_old_guides_leads_to_the_http_interface() {
+async fn legacy_rpc_addr_flag_falls_back_to_http() {
     let agent = TestAgent::start().await;
     // The port is fixed, so use an address that is unique to this process.
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = std::net::Ipv4Addr::new(127, 84, high, low.clamp(1, 254));
     let listen = SocketAddr::from((host, 8500));
-    let _front = Front::plain(listen, agent.http_address()).await;
+    let _proxy = Proxy::plain(listen, agent.http_address()).await;
     let flag = format!("-rpc-addr={host}:8400");
     let notice = format!(
         "{flag}: there is no RPC interface for commands any more; asking {host}:8500 over HTTP. \
@@ -252,27 +256,27 @@ async fn the_rpc_address_of_old_guides_leads_to_the_http_interface() {
     );
     herald(&["members", &flag])
         .await
-        .is(0, &members(&agent), &notice);
+        .assert_output(0, &members_output(&agent), &notice);
     // The flag overrides the environment variable.
-    let finished = ask(&agent, &format!("catalog datacenters {flag}")).await;
-    finished.is(0, "dc1\n", &notice);
+    let finished = run_cli(&agent, &format!("catalog datacenters {flag}")).await;
+    finished.assert_output(0, "dc1\n", &notice);
     let both = "Specify either -http-addr or -rpc-addr, not both.\n";
     let finished = herald(&["members", &flag, "-http-addr=127.0.0.1:1"]).await;
-    finished.is(1, "", both);
+    finished.assert_output(1, "", both);
     for address in ["", "a/b", "unix:///x"] {
         let finished = herald(&["members", &format!("-rpc-addr={address}")]).await;
         let text = format!("-rpc-addr {address:?} is not of the form host:port\n");
-        finished.is(1, "", &text);
+        finished.assert_output(1, "", &text);
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_address_that_is_none_is_named_with_its_origin() {
+async fn invalid_address_error_names_its_source() {
     let form = "is not of the form host:port, http://host:port, https://host:port or unix:///path";
     let finished = herald(&["members", "-http-addr=a/b"]).await;
-    finished.is(1, "", &format!("address \"a/b\" {form}\n"));
+    finished.assert_output(1, "", &format!("address \"a/b\" {form}\n"));
     let finished = herald_with(&[("HERALD_HTTP_ADDR", "a/b")], &["members"]).await;
     let text = format!("HERALD_HTTP_ADDR: address \"a/b\" {form}\n");
-    finished.is(1, "", &text);
+    finished.assert_output(1, "", &text);
 }

@@ -3,7 +3,7 @@
 
 use herald_testkit::Directory;
 
-use super::agent::Running;
+use super::agent::AgentProcess;
 use super::{command, herald, herald_with, program, signal};
 
 #[tokio::test]
@@ -20,13 +20,14 @@ async fn an_agent_gets_directories_local_config_and_signals() {
             r#"{"datacenter": "local", "node_name": "hidden"}"#,
         )
         .env("HERALD_HTTP_ADDR_FILE", &address_file);
-    let mut agent = Running::start_by(entry, &["-server", "-bootstrap", "-bind=127.0.0.1"]).await;
+    let mut agent =
+        AgentProcess::start_command(entry, &["-server", "-bootstrap", "-bind=127.0.0.1"]).await;
 
     let variables = [("HERALD_HTTP_ADDR_FILE", address_file.to_str().unwrap())];
     let members = herald_with(&variables, &["container", "members"]).await;
     signal(agent.child.id().unwrap(), "HUP");
-    agent.line_with(&["signal=hangup"]).await;
-    assert_eq!(agent.end("TERM").await.0, 0);
+    agent.wait_for_line(&["signal=hangup"]).await;
+    assert_eq!(agent.stop_with("TERM").await.0, 0);
 
     // The variable overrides files, and flags override the variable.
     assert!(
@@ -37,12 +38,12 @@ async fn an_agent_gets_directories_local_config_and_signals() {
 }
 
 #[tokio::test]
-async fn a_mistake_in_the_local_config_names_the_variable() {
+async fn error_in_local_config_names_the_variable() {
     for text in ["{", r#"{"datacentre": "a"}"#] {
-        let refused = herald_with(&[("CONSUL_LOCAL_CONFIG", text)], &["agent", "-dev"]).await;
+        let rejected = herald_with(&[("CONSUL_LOCAL_CONFIG", text)], &["agent", "-dev"]).await;
         assert!(
-            refused.code == 1 && refused.err.contains("CONSUL_LOCAL_CONFIG"),
-            "{refused:?}"
+            rejected.code == 1 && rejected.err.contains("CONSUL_LOCAL_CONFIG"),
+            "{rejected:?}"
         );
     }
 }
@@ -51,16 +52,18 @@ async fn a_mistake_in_the_local_config_names_the_variable() {
 async fn other_commands_and_programs_pass_through_with_their_exit_code() {
     for word in ["version", "--help", "catalog", "connect"] {
         let direct = herald(&[word]).await;
-        herald(&["container", "--", word])
-            .await
-            .is(direct.code, &direct.out, &direct.err);
+        herald(&["container", "--", word]).await.assert_output(
+            direct.code,
+            &direct.out,
+            &direct.err,
+        );
     }
     herald(&["container", "sh", "-c", "echo a; exit 3"])
         .await
-        .is(3, "a\n", "");
+        .assert_output(3, "a\n", "");
     herald(&["container", "sh", "-c", "kill -9 $$"])
         .await
-        .is(137, "", "");
+        .assert_output(137, "", "");
     let misspelt = herald(&["container", "membrs"]).await;
     assert!(
         misspelt.code == 127 && misspelt.err.contains("herald members?"),

@@ -2,13 +2,13 @@
 
 use serde_json::json;
 
-use super::ask;
+use super::run_cli;
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::put;
 
 const DRAINED: &str = "Drained service: web/1 (1 of 1 servers confirm)\n";
-const ENDED: &str = "Ended the drain of service: web/1 (1 of 1 servers confirm)\n";
+const UNDRAINED: &str = "Ended the drain of service: web/1 (1 of 1 servers confirm)\n";
 
 async fn start() -> TestAgent {
     let agent = TestAgent::start().await;
@@ -22,9 +22,9 @@ async fn register(agent: &TestAgent) {
         .await;
 }
 
-async fn is_answered(agent: &TestAgent) -> bool {
+async fn is_in_dns(agent: &TestAgent) -> bool {
     !agent
-        .ask("web.service.consul SRV")
+        .query("web.service.consul SRV")
         .await
         .message
         .answers
@@ -35,66 +35,72 @@ async fn is_answered(agent: &TestAgent) -> bool {
 async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
     let agent = start().await;
     for _twice in 0..2 {
-        ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
-        assert!(!is_answered(&agent).await);
+        run_cli(&agent, "services drain web/1")
+            .await
+            .assert_output(0, DRAINED, "");
+        assert!(!is_in_dns(&agent).await);
     }
     for command in ["maint", "explain web.service.consul"] {
-        let shown = ask(&agent, command).await;
-        assert!(shown.out.contains("drained until"), "{shown:?}");
+        let output = run_cli(&agent, command).await;
+        assert!(output.out.contains("drained until"), "{output:?}");
     }
-    ask(&agent, "services drain -undo web/1")
+    run_cli(&agent, "services drain -undo web/1")
         .await
-        .is(0, ENDED, "");
-    assert!(is_answered(&agent).await);
+        .assert_output(0, UNDRAINED, "");
+    assert!(is_in_dns(&agent).await);
 
-    ask(&agent, "services drain web/1 -wait 30s")
+    run_cli(&agent, "services drain web/1 -wait 30s")
         .await
-        .is(0, DRAINED, "");
+        .assert_output(0, DRAINED, "");
     register(&agent).await;
-    assert!(!is_answered(&agent).await);
+    assert!(!is_in_dns(&agent).await);
     let moved = json!({"Name": "web", "ID": "web/1", "Port": 81});
     agent.register(moved).await;
-    assert!(is_answered(&agent).await);
+    assert!(is_in_dns(&agent).await);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_instance_that_registers_again_returns_after_the_hold() {
-    let agent = TestAgent::with(r#"{"drain_hold_time": "500ms"}"#).await;
+async fn reregistered_instance_returns_after_the_hold_time() {
+    let agent = TestAgent::with_config(r#"{"drain_hold_time": "500ms"}"#).await;
     register(&agent).await;
     let drain = "/v1/agent/service/drain/web/1?enable=true";
     assert_eq!(put(agent.http_address(), drain, "").await.status, 200);
     register(&agent).await;
-    eventually(async || is_answered(&agent).await).await;
+    eventually(async || is_in_dns(&agent).await).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_registration_that_replaces_checks_leaves_a_maintenance() {
+async fn replace_existing_checks_keeps_maintenance() {
     let agent = start().await;
-    ask(&agent, "maint -enable -service web/1").await;
+    run_cli(&agent, "maint -enable -service web/1").await;
     let path = "/v1/agent/service/register?replace-existing-checks";
     agent
         .put(path, json!({"Name": "web", "ID": "web/1", "Port": 80}))
         .await;
-    assert!(!is_answered(&agent).await);
+    assert!(!is_in_dns(&agent).await);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_drain_and_an_operators_maintenance_do_not_end_each_other() {
+async fn drain_and_maintenance_are_independent() {
     let agent = start().await;
-    ask(&agent, "maint -enable -service web/1").await;
-    ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
-    ask(&agent, "services drain -undo web/1")
+    run_cli(&agent, "maint -enable -service web/1").await;
+    run_cli(&agent, "services drain web/1")
         .await
-        .is(0, ENDED, "");
+        .assert_output(0, DRAINED, "");
+    run_cli(&agent, "services drain -undo web/1")
+        .await
+        .assert_output(0, UNDRAINED, "");
     register(&agent).await;
-    assert!(!is_answered(&agent).await);
+    assert!(!is_in_dns(&agent).await);
 
-    ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
-    ask(&agent, "maint -disable -service web/1").await;
-    assert!(!is_answered(&agent).await);
+    run_cli(&agent, "services drain web/1")
+        .await
+        .assert_output(0, DRAINED, "");
+    run_cli(&agent, "maint -disable -service web/1").await;
+    assert!(!is_in_dns(&agent).await);
     agent.stop().await;
 }
 
@@ -102,14 +108,14 @@ async fn a_drain_and_an_operators_maintenance_do_not_end_each_other() {
 async fn an_undo_before_the_first_registration_succeeds() {
     let agent = start().await;
     let text = "Service is not registered, so not drained: new\n";
-    ask(&agent, "services drain -undo new")
+    run_cli(&agent, "services drain -undo new")
         .await
-        .is(0, text, "");
+        .assert_output(0, text, "");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn bad_input_is_refused_and_drains_nothing() {
+async fn bad_input_is_rejected_and_drains_nothing() {
     let agent = start().await;
     for (arguments, text) in [
         ("wbe/1", "no instance with the id \"wbe/1\""),
@@ -118,10 +124,10 @@ async fn bad_input_is_refused_and_drains_nothing() {
         ("web/1 -wait 2", "expected a duration"),
         ("web/1 web/2", "web/2"),
     ] {
-        let refused = ask(&agent, &format!("services drain {arguments}")).await;
+        let rejected = run_cli(&agent, &format!("services drain {arguments}")).await;
         assert!(
-            refused.code == 1 && refused.err.contains(text),
-            "{refused:?}"
+            rejected.code == 1 && rejected.err.contains(text),
+            "{rejected:?}"
         );
     }
     for (tail, text) in [
@@ -136,6 +142,6 @@ async fn bad_input_is_refused_and_drains_nothing() {
     let forged = r#"{"ID": "_service_drain:web/1", "Name": "x", "TTL": "1m"}"#;
     let reply = put(agent.http_address(), "/v1/agent/check/register", forged).await;
     assert_eq!(reply.status, 400);
-    assert!(is_answered(&agent).await);
+    assert!(is_in_dns(&agent).await);
     agent.stop().await;
 }

@@ -8,16 +8,16 @@ use tokio::process::Command;
 
 use herald_testkit::Directory;
 
-use super::{Finished, ask, command, finish, herald, program, signal};
+use super::{Finished, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
 
 const COMPLETED: &str = "1 / 1 node(s) completed / acknowledged\n";
 
-async fn willing() -> TestAgent {
-    let agent = TestAgent::with(r#"{"disable_remote_exec": false}"#).await;
-    agent.settle().await;
+async fn agent_with_remote_exec() -> TestAgent {
+    let agent = TestAgent::with_config(r#"{"disable_remote_exec": false}"#).await;
+    agent.wait_until_registered().await;
     agent
 }
 
@@ -27,21 +27,21 @@ fn exec(agent: &TestAgent, arguments: &[&str]) -> Command {
 }
 
 /// Returns the expected output of a run on `n1` alone.
-fn shown(lines: &[&str], code: i32) -> String {
+fn expected_output(lines: &[&str], code: i32) -> String {
     let lines = lines.iter().flat_map(|line| ["    n1: ", line, "\n"]);
     let lines: String = lines.collect();
     format!("{lines}==> n1: finished with exit code {code}\n{COMPLETED}")
 }
 
-async fn nothing_is_left(agent: &TestAgent) {
+async fn assert_cleaned_up(agent: &TestAgent) {
     let address = agent.http_address();
     assert_eq!(get(address, "/v1/kv/?recurse").await.status, 404);
     assert_eq!(get(address, "/v1/session/list").await.text().trim(), "[]");
 }
 
 #[tokio::test]
-async fn output_and_exit_code_come_back_and_nothing_is_left() {
-    let (agent, directory) = (willing().await, Directory::new());
+async fn exec_returns_output_and_exit_code_and_cleans_up() {
+    let (agent, directory) = (agent_with_remote_exec().await, Directory::new());
     let run = async |arguments: &[&str]| finish(exec(&agent, arguments)).await;
     let script = directory.write("script", "#!/bin/sh\necho $0\n");
     let mut from_input = exec(&agent, &["-"]);
@@ -59,28 +59,28 @@ async fn output_and_exit_code_come_back_and_nothing_is_left() {
         finish(from_input),
         run(&["-service=web", "true"]),
     );
-    shell.is(2, &shown(&["ab", "c\\u{1b}"], 3), "");
-    words.is(0, &shown(&["$HOME;"], 0), "");
+    shell.assert_output(2, &expected_output(&["ab", "c\\u{1b}"], 3), "");
+    words.assert_output(0, &expected_output(&["$HOME;"], 0), "");
     let reason = "fork/exec /nowhere/x: no such file or directory";
-    missing.is(2, &shown(&[reason], 255), "");
+    missing.assert_output(2, &expected_output(&[reason], 255), "");
     let file = script.out.split_whitespace().nth(1).unwrap();
-    script.is(0, &shown(&[file], 0), "");
+    script.assert_output(0, &expected_output(&[file], 0), "");
     eventually(async || !Path::new(file).exists()).await;
-    others.is(0, "0 / 0 node(s) completed / acknowledged\n", "");
-    nothing_is_left(&agent).await;
+    others.assert_output(0, "0 / 0 node(s) completed / acknowledged\n", "");
+    assert_cleaned_up(&agent).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn heartbeats_keep_the_caller_waiting_and_output_has_a_bound() {
-    let agent = willing().await;
+async fn heartbeats_extend_the_wait_and_output_is_limited() {
+    let agent = agent_with_remote_exec().await;
     let silent = exec(&agent, &["-wait=1s", "sleep 2.5"]);
     let loud = exec(&agent, &["head -c 5000000 /dev/zero | tr '\\0' x"]);
     let (silent, loud) = tokio::join!(finish(silent), finish(loud));
-    silent.is(0, &shown(&[], 0), "");
+    silent.assert_output(0, &expected_output(&[], 0), "");
     let lines = [&"x".repeat(4 << 20), "(output ends at 4194304 bytes)"];
     assert!(
-        loud.out == shown(&lines, 0),
+        loud.out == expected_output(&lines, 0),
         "{} octets; {}",
         loud.out.len(),
         loud.err
@@ -89,33 +89,33 @@ async fn heartbeats_keep_the_caller_waiting_and_output_has_a_bound() {
 }
 
 #[tokio::test]
-async fn an_agent_runs_nothing_unless_it_is_told_to() {
-    let (agent, directory) = (TestAgent::settled().await, Directory::new());
+async fn remote_exec_is_disabled_by_default() {
+    let (agent, directory) = (TestAgent::start_registered().await, Directory::new());
     let file = directory.0.join("touched");
-    let finished = ask(&agent, &format!("exec -wait=1s touch {}", file.display())).await;
-    finished.is(0, "0 / 0 node(s) completed / acknowledged\n", "");
+    let finished = run_cli(&agent, &format!("exec -wait=1s touch {}", file.display())).await;
+    finished.assert_output(0, "0 / 0 node(s) completed / acknowledged\n", "");
     assert!(!file.exists());
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_interruption_ends_the_command_on_the_agents() {
-    let (agent, directory) = (willing().await, Directory::new());
+async fn interrupt_stops_the_command_on_the_agents() {
+    let (agent, directory) = (agent_with_remote_exec().await, Directory::new());
     let script = format!("echo $$ >{}/pid; exec sleep 60", directory.0.display());
     let mut command = exec(&agent, &["-wait=1s", &script]);
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
     eventually(async || !directory.lines("pid").is_empty()).await;
     signal(child.id().unwrap(), "INT");
-    Finished::from(child.wait_with_output().await.unwrap()).is(1, "", "Interrupted\n");
+    Finished::from(child.wait_with_output().await.unwrap()).assert_output(1, "", "Interrupted\n");
     let process = Path::new("/proc").join(&directory.lines("pid")[0]);
     // A process without `exe` has exited, even if it has not been reaped yet.
     eventually(async || !process.join("exe").exists()).await;
-    nothing_is_left(&agent).await;
+    assert_cleaned_up(&agent).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn mistakes_are_refused_before_any_agent_is_asked() {
+async fn invalid_arguments_are_rejected_before_contacting_an_agent() {
     for (arguments, text) in [
         ("", "Must specify a command to execute"),
         (
@@ -130,6 +130,8 @@ async fn mistakes_are_refused_before_any_agent_is_asked() {
     ] {
         let line = format!("exec -http-addr=127.0.0.1:9 {arguments}");
         let arguments: Vec<&str> = line.split_whitespace().collect();
-        herald(&arguments).await.is(1, "", &format!("{text}\n"));
+        herald(&arguments)
+            .await
+            .assert_output(1, "", &format!("{text}\n"));
     }
 }

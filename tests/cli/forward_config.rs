@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use serde_json::json;
 
-use super::{Finished, ask, herald};
+use super::{Finished, herald, run_cli};
 use crate::support::agent::TestAgent;
 
 async fn forward_config(arguments: &str) -> Finished {
@@ -21,13 +21,13 @@ fn settings(finished: &Finished) -> Vec<&str> {
 }
 
 #[track_caller]
-fn assert_refused(finished: &Finished, reason: &str) {
+fn assert_rejected(finished: &Finished, reason: &str) {
     assert_eq!((finished.code, finished.out.as_str()), (1, ""));
     assert!(finished.err.contains(reason), "{}", finished.err);
 }
 
 #[tokio::test]
-async fn the_agent_tells_its_address_and_both_domains() {
+async fn address_and_domains_are_read_from_the_agent() {
     // The command needs a fixed port, and another test may take a free one first.
     let agent = loop {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
@@ -35,29 +35,29 @@ async fn the_agent_tells_its_address_and_both_domains() {
             "ports": {"dns": free.unwrap().port()}, "addresses": {"dns": "0.0.0.0"},
             "domain": "Example.Internal.", "alt_domain": "consul",
         });
-        match TestAgent::try_with(&config.to_string()).await {
+        match TestAgent::try_with_config(&config.to_string()).await {
             Ok(agent) => break agent,
             Err(error) => assert!(format!("{error:?}").contains("AddrInUse"), "{error}"),
         }
     };
     let server = format!("DNS=127.0.0.1:{}", agent.dns().port());
-    let both = ask(&agent, "forward-config systemd-resolved").await;
+    let both = run_cli(&agent, "forward-config systemd-resolved").await;
     let domains = "Domains=~example.internal ~consul";
     assert_eq!(settings(&both), ["[Resolve]", &server, domains]);
-    let one = ask(&agent, "forward-config systemd-resolved -domain consul").await;
+    let one = run_cli(&agent, "forward-config systemd-resolved -domain consul").await;
     assert_eq!(settings(&one), ["[Resolve]", &server, "Domains=~consul"]);
 }
 
 #[tokio::test]
-async fn an_agent_without_a_fixed_dns_port_is_refused_with_the_cure() {
+async fn agent_without_a_fixed_dns_port_is_rejected_with_advice() {
     for (port, reason) in [(-1, "DNS is off"), (0, "another DNS port at each start")] {
-        let agent = TestAgent::with(&json!({"ports": {"dns": port}}).to_string()).await;
-        assert_refused(&ask(&agent, "forward-config unbound").await, reason);
+        let agent = TestAgent::with_config(&json!({"ports": {"dns": port}}).to_string()).await;
+        assert_rejected(&run_cli(&agent, "forward-config unbound").await, reason);
     }
 }
 
 #[tokio::test]
-async fn each_resolver_gets_its_file_and_its_spelling_of_addresses() {
+async fn each_resolver_gets_its_own_file_and_address_syntax() {
     for (resolver, file, servers) in [
         ("systemd-resolved", "/etc/systemd/", "=10.0.0.1:53 [::1]:53"),
         ("dnsmasq", "/etc/dnsmasq.d/", "#53\nserver=/consul/::1#53"),
@@ -76,7 +76,7 @@ async fn each_resolver_gets_its_file_and_its_spelling_of_addresses() {
 }
 
 #[tokio::test]
-async fn only_several_agents_get_settings_for_fail_over() {
+async fn failover_settings_appear_only_for_several_agents() {
     for (resolver, line) in [
         ("dnsmasq", "all-servers"),
         ("coredns", "failover SERVFAIL REFUSED"),
@@ -105,7 +105,7 @@ async fn reverse_zones_cover_exactly_the_network() {
 }
 
 #[tokio::test]
-async fn bad_input_is_refused_with_the_reason() {
+async fn bad_input_is_rejected_with_the_reason() {
     for (arguments, reason) in [
         ("", "needs a resolver: systemd-resolved, dnsmasq"),
         ("named", "expected one of systemd-resolved, dnsmasq"),
@@ -145,6 +145,6 @@ async fn bad_input_is_refused_with_the_reason() {
             "room for 2 agents, 3 were given",
         ),
     ] {
-        assert_refused(&forward_config(arguments).await, reason);
+        assert_rejected(&forward_config(arguments).await, reason);
     }
 }

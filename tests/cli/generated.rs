@@ -8,12 +8,12 @@ use super::{command, finish, herald};
 async fn complete(words: &[&str]) -> Vec<String> {
     let script = herald(&["completion", "bash"]).await;
     assert_eq!((script.code, script.err.as_str()), (0, ""));
-    let ask = "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1))\n\
+    let completion_call = "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1))\n\
                _herald herald \"${COMP_WORDS[COMP_CWORD]}\" \"${COMP_WORDS[COMP_CWORD-1]}\"\n\
                printf '%s\\n' \"${COMPREPLY[@]}\"\n";
     // As an argument the script would be longer than Linux allows.
     let directory = Directory::new();
-    let file = directory.write("script", &(script.out + ask));
+    let file = directory.write("script", &(script.out + completion_call));
     let arguments = [&[file.to_str().unwrap()], words].concat();
     let finished = finish(command("bash".as_ref(), &arguments)).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
@@ -35,20 +35,23 @@ async fn bash_completes_commands_and_flags_with_one_dash() {
     );
     let flags = complete(&["herald", "agent", "-"]).await;
     for flag in ["-dev", "-config-file", "-http-port"] {
-        assert!(flags.iter().any(|have| have == flag), "{flag} in {flags:?}");
+        assert!(
+            flags.iter().any(|candidate| candidate == flag),
+            "{flag} in {flags:?}"
+        );
     }
 }
 
 #[tokio::test]
 #[ignore = "needs zsh and fish"]
-async fn other_shells_take_their_scripts() {
+async fn zsh_and_fish_accept_their_completion_scripts() {
     for shell in ["zsh", "fish"] {
         let script = herald(&["completion", shell]).await;
         assert_eq!((script.code, script.err.as_str()), (0, ""));
         let directory = Directory::new();
         let file = directory.write("script", &script.out);
         let check = command(shell.as_ref(), &["-n", file.to_str().unwrap()]);
-        finish(check).await.is(0, "", "");
+        finish(check).await.assert_output(0, "", "");
     }
 }
 
@@ -56,9 +59,10 @@ async fn other_shells_take_their_scripts() {
 #[ignore = "needs fish"]
 async fn fish_completes_flags_with_one_dash() {
     let script = herald(&["completion", "fish"]).await.out;
-    let ask = script + "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";
-    let finished = finish(command("fish".as_ref(), &["-c", &ask])).await;
-    finished.is(
+    let completion_call =
+        script + "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";
+    let finished = finish(command("fish".as_ref(), &["-c", &completion_call])).await;
+    finished.assert_output(
         0,
         "-wan\tList the servers of all datacenters\nnodes\tLists the nodes of a datacenter\n",
         "",
@@ -66,39 +70,44 @@ async fn fish_completes_flags_with_one_dash() {
 }
 
 #[tokio::test]
-async fn a_shell_must_be_known() {
+async fn unknown_shell_is_rejected() {
     let text = "invalid value \"tcsh\" for shell: expected one of bash, zsh, fish\n";
-    herald(&["completion", "tcsh"]).await.is(1, "", text);
+    herald(&["completion", "tcsh"])
+        .await
+        .assert_output(1, "", text);
     let text = "completion needs one shell: bash, zsh or fish\n";
-    herald(&["completion"]).await.is(1, "", text);
+    herald(&["completion"]).await.assert_output(1, "", text);
 }
 
 #[tokio::test]
 async fn there_is_a_manual_page_for_each_command() {
     let directory = Directory::new();
-    let below = directory.0.join("man1");
-    let finished = herald(&["man", below.to_str().unwrap()]).await;
-    let mut pages: Vec<String> = std::fs::read_dir(&below)
+    let man_dir = directory.0.join("man1");
+    let finished = herald(&["man", man_dir.to_str().unwrap()]).await;
+    let mut pages: Vec<String> = std::fs::read_dir(&man_dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     pages.sort();
-    let text = format!("Wrote {} pages to {}\n", pages.len(), below.display());
-    finished.is(0, &text, "");
+    let text = format!("Wrote {} pages to {}\n", pages.len(), man_dir.display());
+    finished.assert_output(0, &text, "");
     for page in [
         "herald.1",
         "herald-catalog.1",
         "herald-catalog-nodes.1",
         "herald-watch.1",
     ] {
-        assert!(pages.iter().any(|have| have == page), "{page} in {pages:?}");
+        assert!(
+            pages.iter().any(|candidate| candidate == page),
+            "{page} in {pages:?}"
+        );
     }
     for page in &pages {
-        let text = std::fs::read_to_string(below.join(page)).unwrap();
+        let text = std::fs::read_to_string(man_dir.join(page)).unwrap();
         assert!(!text.contains(r"\-\-"), "{page}: a flag with two dashes");
         assert_eq!(text.matches(".ds Aq").count(), 2, "{page}");
     }
-    let text = std::fs::read_to_string(below.join("herald-maint.1")).unwrap();
+    let text = std::fs::read_to_string(man_dir.join("herald-maint.1")).unwrap();
     let start = "herald\\-maint \\- Controls maintenance mode of a node or service\n\
                  .SH SYNOPSIS\n\\fBherald maint\\fR [options]\n.SH DESCRIPTION\n";
     assert!(text.contains(start), "{text}");
@@ -110,10 +119,10 @@ async fn there_is_a_manual_page_for_each_command() {
 #[tokio::test]
 async fn manual_pages_need_a_directory() {
     let text = "man needs one directory to write to\n";
-    herald(&["man"]).await.is(1, "", text);
+    herald(&["man"]).await.assert_output(1, "", text);
     let directory = Directory::new();
     let file = directory.write("file", "");
     let file = file.to_str().unwrap();
     let text = format!("cannot make the directory {file}: File exists (os error 17)\n");
-    herald(&["man", file]).await.is(1, "", &text);
+    herald(&["man", file]).await.assert_output(1, "", &text);
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use herald_testkit::Directory;
 
-use super::{ask, command, finish, herald, program};
+use super::{command, finish, herald, program, run_cli};
 use crate::support::agent::TestAgent;
 use crate::support::http::get;
 
@@ -25,7 +25,7 @@ const EXPORT: &str = "[
 ";
 
 /// Starts an agent with the keys of [`EXPORT`], and `z`.
-async fn filled() -> TestAgent {
+async fn populated_agent() -> TestAgent {
     let agent = TestAgent::start().await;
     for (arguments, key) in [
         ("a/b hello", "a/b"),
@@ -33,18 +33,20 @@ async fn filled() -> TestAgent {
         ("z -5", "z"),
     ] {
         let text = format!("Success! Data written to: {key}\n");
-        succeeds(&agent, &format!("put {arguments}"), &text).await;
+        assert_succeeds(&agent, &format!("put {arguments}"), &text).await;
     }
     agent
 }
 
-async fn succeeds(agent: &TestAgent, arguments: &str, out: &str) {
-    ask(agent, &format!("kv {arguments}")).await.is(0, out, "");
+async fn assert_succeeds(agent: &TestAgent, arguments: &str, out: &str) {
+    run_cli(agent, &format!("kv {arguments}"))
+        .await
+        .assert_output(0, out, "");
 }
 
-async fn fails(agent: &TestAgent, arguments: &str, line: &str) {
-    let finished = ask(agent, &format!("kv {arguments}")).await;
-    finished.is(1, "", &format!("{line}\n"));
+async fn assert_fails(agent: &TestAgent, arguments: &str, line: &str) {
+    let finished = run_cli(agent, &format!("kv {arguments}")).await;
+    finished.assert_output(1, "", &format!("{line}\n"));
 }
 
 async fn field(agent: &TestAgent, key: &str, name: &str) -> Value {
@@ -62,25 +64,25 @@ async fn flags_of_put_may_follow_the_key_and_a_value_may_begin_with_a_dash() {
         ("a -----BEGIN", "-----BEGIN", 0),
         ("a -- -cas", "-cas", 0),
     ] {
-        succeeds(
+        assert_succeeds(
             &agent,
             &format!("put {arguments}"),
             "Success! Data written to: a\n",
         )
         .await;
-        succeeds(&agent, "get a", &format!("{value}\n")).await;
+        assert_succeeds(&agent, "get a", &format!("{value}\n")).await;
         assert_eq!(field(&agent, "a", "Flags").await, flags);
     }
-    ask(&agent, "kv put a --help").await;
-    succeeds(&agent, "get a", "-cas\n").await;
+    run_cli(&agent, "kv put a --help").await;
+    assert_succeeds(&agent, "get a", "-cas\n").await;
     let text = "flag provided but not defined: -flgs, did you mean -flags?";
-    fails(&agent, "put a b -flgs 3", text).await;
+    assert_fails(&agent, "put a b -flgs 3", text).await;
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn get_shows_values_names_and_details() {
-    let agent = filled().await;
+    let agent = populated_agent().await;
     for (arguments, out) in [
         ("get a/b", "hello\n"),
         ("get /a/b -stale", "hello\n"),
@@ -94,9 +96,9 @@ async fn get_shows_values_names_and_details() {
         ("get -keys -separator= a/", "a/b\na/c/d\n"),
         ("get -keys nope", ""),
     ] {
-        succeeds(&agent, arguments, out).await;
+        assert_succeeds(&agent, arguments, out).await;
     }
-    fails(&agent, "get a", "Error! No key exists at: a").await;
+    assert_fails(&agent, "get a", "Error! No key exists at: a").await;
     let first = field(&agent, "a/b", "ModifyIndex").await;
     let second = field(&agent, "a/c/d", "ModifyIndex").await;
     let details = format!(
@@ -118,26 +120,26 @@ Session          -
 Value
 "
     );
-    succeeds(&agent, "get -detailed -recurse a/", &details).await;
+    assert_succeeds(&agent, "get -detailed -recurse a/", &details).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn values_of_any_octets_come_from_files_and_standard_input_and_back() {
+async fn binary_values_round_trip_through_files_and_stdin() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let address = format!("-http-addr={}", agent.http_address());
-    let (file, octets) = (directory.0.join("value"), b"\xff\0\x1b[2J\n");
-    std::fs::write(&file, octets).unwrap();
+    let (file, bytes) = (directory.0.join("value"), b"\xff\0\x1b[2J\n");
+    std::fs::write(&file, bytes).unwrap();
     for (key, value) in [("ü ?#%+", &*format!("@{}", file.display())), ("k", "-")] {
         let mut put = command(program(), &["kv", "put", &address, key, value]);
         put.stdin(File::open(&file).unwrap());
         let text = format!("Success! Data written to: {key}\n");
-        finish(put).await.is(0, &text, "");
+        finish(put).await.assert_output(0, &text, "");
         let mut get = command(program(), &["kv", "get", &address, key]);
         let output = get.output().await.unwrap();
-        assert_eq!(output.stdout, [&octets[..], b"\n"].concat());
+        assert_eq!(output.stdout, [&bytes[..], b"\n"].concat());
     }
-    succeeds(&agent, "get -keys", "k\nü ?#%+\n").await;
+    assert_succeeds(&agent, "get -keys", "k\nü ?#%+\n").await;
     agent.stop().await;
 }
 
@@ -145,10 +147,10 @@ async fn values_of_any_octets_come_from_files_and_standard_input_and_back() {
 async fn put_with_bad_base64_writes_nothing() {
     let agent = TestAgent::start().await;
     let written = "Success! Data written to: k\n";
-    succeeds(&agent, "put -base64 k aGk=", written).await;
+    assert_succeeds(&agent, "put -base64 k aGk=", written).await;
     let text = "Error! Cannot base 64 decode data: invalid symbol at 1";
-    fails(&agent, "put -base64 k a!!!", text).await;
-    succeeds(&agent, "get k", "hi\n").await;
+    assert_fails(&agent, "put -base64 k a!!!", text).await;
+    assert_succeeds(&agent, "get k", "hi\n").await;
     agent.stop().await;
 }
 
@@ -156,27 +158,27 @@ async fn put_with_bad_base64_writes_nothing() {
 async fn cas_writes_and_deletes_only_at_the_index_given() {
     let agent = TestAgent::start().await;
     let written = "Success! Data written to: k\n";
-    succeeds(&agent, "put -cas k 1", written).await;
+    assert_succeeds(&agent, "put -cas k 1", written).await;
     let text = "Error! Did not write to k: CAS performed with index=0 and key already exists.";
-    fails(&agent, "put -cas k 2", text).await;
+    assert_fails(&agent, "put -cas k 2", text).await;
     let index = field(&agent, "k", "ModifyIndex").await;
     let cas = format!("-cas -modify-index={index} k");
-    succeeds(&agent, &format!("put {cas} 3"), written).await;
+    assert_succeeds(&agent, &format!("put {cas} 3"), written).await;
     let text = "Error! Did not write to k: CAS failed";
-    fails(&agent, &format!("put {cas} 4"), text).await;
+    assert_fails(&agent, &format!("put {cas} 4"), text).await;
     let text = "Error! Did not delete key k: CAS failed";
-    fails(&agent, &format!("delete {cas}"), text).await;
-    succeeds(&agent, "get k", "3\n").await;
+    assert_fails(&agent, &format!("delete {cas}"), text).await;
+    assert_succeeds(&agent, "get k", "3\n").await;
     let index = field(&agent, "k", "ModifyIndex").await;
     let arguments = format!("delete -cas -modify-index={index} k");
-    succeeds(&agent, &arguments, "Success! Deleted key: k\n").await;
-    succeeds(&agent, "get -keys", "").await;
+    assert_succeeds(&agent, &arguments, "Success! Deleted key: k\n").await;
+    assert_succeeds(&agent, "get -keys", "").await;
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn put_acquires_and_releases_a_lock() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let create = async || {
         let answer = agent.http.put("/v1/session/create", &json!({})).await;
         let answer: Value = serde_json::from_slice(&answer.unwrap().body).unwrap();
@@ -185,50 +187,50 @@ async fn put_acquires_and_releases_a_lock() {
     let (holder, other) = (create().await, create().await);
     let put = |flag, session| format!("put -{flag} -session={session} k");
     let acquired = "Success! Lock acquired on: k\n";
-    succeeds(&agent, &put("acquire", &holder), acquired).await;
-    let details = ask(&agent, "kv get -detailed k").await.out;
+    assert_succeeds(&agent, &put("acquire", &holder), acquired).await;
+    let details = run_cli(&agent, "kv get -detailed k").await.out;
     assert!(details.contains(&format!("\nSession          {holder}\n")));
     for flag in ["acquire", "release"] {
         let text = format!("Error! Did not {flag} lock");
-        fails(&agent, &put(flag, &other), &text).await;
+        assert_fails(&agent, &put(flag, &other), &text).await;
     }
     let released = "Success! Lock released on: k\n";
-    succeeds(&agent, &put("release", &holder), released).await;
+    assert_succeeds(&agent, &put("release", &holder), released).await;
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
-    let agent = filled().await;
+    let agent = populated_agent().await;
     let text = "Error! Missing KEY argument; to delete all keys, give the prefix \"\"";
-    fails(&agent, "delete -recurse", text).await;
+    assert_fails(&agent, "delete -recurse", text).await;
     let text = "Error! The last segment of the prefix is empty, so it would name a wider tree";
     for line in ["delete -recurse /", "delete -recurse a//"] {
-        fails(&agent, line, text).await;
+        assert_fails(&agent, line, text).await;
     }
-    succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
+    assert_succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
     let text = "Success! Deleted keys with prefix: a/c\n";
-    succeeds(&agent, "delete -recurse /a/c", text).await;
-    succeeds(&agent, "get -keys -separator=", "a/b\nz\n").await;
+    assert_succeeds(&agent, "delete -recurse /a/c", text).await;
+    assert_succeeds(&agent, "get -keys -separator=", "a/b\nz\n").await;
     let address = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["kv", "delete", &address, "-recurse", ""]).await;
-    finished.is(0, "Success! Deleted keys with prefix: \n", "");
-    succeeds(&agent, "get -keys", "").await;
+    finished.assert_output(0, "Success! Deleted keys with prefix: \n", "");
+    assert_succeeds(&agent, "get -keys", "").await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_export_is_imported_as_it_was_or_below_a_prefix() {
-    let (agent, directory) = (filled().await, Directory::new());
-    succeeds(&agent, "export a", EXPORT).await;
-    ask(&agent, "kv delete -recurse a").await;
-    succeeds(&agent, "export a", "[]\n").await;
+async fn export_round_trips_with_and_without_a_prefix() {
+    let (agent, directory) = (populated_agent().await, Directory::new());
+    assert_succeeds(&agent, "export a", EXPORT).await;
+    run_cli(&agent, "kv delete -recurse a").await;
+    assert_succeeds(&agent, "export a", "[]\n").await;
     let import = format!("import @{}", directory.write("a.json", EXPORT).display());
-    succeeds(&agent, &import, "Imported: a/b\nImported: a/c/d\n").await;
-    succeeds(&agent, "export a", EXPORT).await;
+    assert_succeeds(&agent, &import, "Imported: a/b\nImported: a/c/d\n").await;
+    assert_succeeds(&agent, "export a", EXPORT).await;
     let text = "Imported: p/a/b\nImported: p/a/c/d\n";
-    succeeds(&agent, &format!("{import} -prefix=p/"), text).await;
-    succeeds(&agent, "get p/a/b", "hello\n").await;
+    assert_succeeds(&agent, &format!("{import} -prefix=p/"), text).await;
+    assert_succeeds(&agent, "get p/a/b", "hello\n").await;
     agent.stop().await;
 }
 
@@ -237,12 +239,15 @@ async fn keys_with_empty_segments_survive_an_import() {
     let agent = TestAgent::start().await;
     let import = r#"import [{"key":"/a/b"},{"key":"a//b"},{"key":"a/b"}]"#;
     for prefix in ["", " -prefix=p"] {
-        assert_eq!(ask(&agent, &format!("kv {import}{prefix}")).await.code, 0);
+        assert_eq!(
+            run_cli(&agent, &format!("kv {import}{prefix}")).await.code,
+            0
+        );
     }
-    ask(&agent, "kv put a//b own").await;
-    succeeds(&agent, "get a//b", "own\n").await;
+    run_cli(&agent, "kv put a//b own").await;
+    assert_succeeds(&agent, "get a//b", "own\n").await;
     let all = "/a/b:\na//b:own\na/b:\np//a/b:\np/a//b:\np/a/b:\n";
-    succeeds(&agent, "get -recurse", all).await;
+    assert_succeeds(&agent, "get -recurse", all).await;
     agent.stop().await;
 }
 
@@ -254,12 +259,12 @@ async fn an_export_that_cannot_be_written_fails() {
     let arguments = ["-c", script, program().to_str().unwrap(), &address];
     let finished = finish(command("sh".as_ref(), &arguments)).await;
     let text = "Error! Failed to write to stdout: No space left on device (os error 28)\n";
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn mistakes_are_refused_and_write_nothing() {
+async fn invalid_arguments_are_rejected_and_write_nothing() {
     let agent = TestAgent::start().await;
     let cases = r#"get => Error! Missing KEY argument
 get a b => Too many arguments (expected 1, got 2)
@@ -279,8 +284,8 @@ import [{"key":"a"},{"key":""}] => Error! Failed writing data for key : Missing 
 import [{"key":"a"},{"key":"b","value":"!!!!"}] => Error base 64 decoding value for key b: invalid symbol at 0"#;
     for case in cases.lines() {
         let (arguments, line) = case.split_once(" => ").unwrap();
-        fails(&agent, arguments, line).await;
+        assert_fails(&agent, arguments, line).await;
     }
-    succeeds(&agent, "get -keys", "").await;
+    assert_succeeds(&agent, "get -keys", "").await;
     agent.stop().await;
 }

@@ -15,11 +15,11 @@ use herald_client::http::HttpClient;
 use herald_client::session::{Behavior, SessionClient, SessionLoss};
 use herald_testkit::Directory;
 
-use super::{Finished, LIMIT, ask, command, finish, program, signal};
+use super::{Finished, PROCESS_TIMEOUT, command, finish, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
-use crate::support::front::Front;
 use crate::support::http::get;
+use crate::support::proxy::Proxy;
 
 pub(crate) const TIMED_OUT: &str = "Shutdown triggered or timeout during lock acquisition\n";
 const TERMINATED: &str = "Error running handler: signal: terminated\n";
@@ -47,18 +47,18 @@ impl Contender {
     }
 
     /// Waits until the command prints `line`.
-    pub(crate) async fn says(mut self, line: &str) -> Self {
+    pub(crate) async fn wait_for_line(mut self, line: &str) -> Self {
         // Read one byte at a time, so that later lines stay in the pipe.
         let mut lines = BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).lines();
-        let said = async { while lines.next_line().await.unwrap().expect(line) != line {} };
-        timeout(LIMIT, said).await.expect(line);
+        let printed = async { while lines.next_line().await.unwrap().expect(line) != line {} };
+        timeout(PROCESS_TIMEOUT, printed).await.expect(line);
         self
     }
 
     /// Closes stdin, and waits until the command and every process that holds its stdout have
     /// exited.
     pub(crate) async fn finish(self) -> Finished {
-        let output = timeout(LIMIT, self.0.wait_with_output()).await;
+        let output = timeout(PROCESS_TIMEOUT, self.0.wait_with_output()).await;
         output.expect("all processes exit in time").unwrap().into()
     }
 
@@ -73,7 +73,7 @@ async fn run(agent: &TestAgent, flags: &str, script: &str) -> Finished {
 
 async fn holder(agent: SocketAddr, flags: &str, script: &str) -> Contender {
     let contender = Contender::start(program(), agent, flags, script);
-    contender.says("held").await
+    contender.wait_for_line("held").await
 }
 
 async fn sessions(agent: &TestAgent) -> Vec<Value> {
@@ -89,14 +89,16 @@ async fn destroy(agent: &TestAgent, name: &str) {
 
 /// Asserts that no key or session is left, and stops the agent.
 async fn stop_clean(agent: TestAgent) {
-    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    run_cli(&agent, "kv get -recurse")
+        .await
+        .assert_output(0, "", "");
     assert_eq!(json!(sessions(&agent).await), json!([]));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_program_runs_under_the_lock_and_nothing_is_left() {
-    let agent = TestAgent::settled().await;
+async fn program_runs_under_the_lock_which_is_then_cleaned_up() {
+    let agent = TestAgent::start_registered().await;
     for (flags, first) in [
         ("-verbose", "lock at path: p/.lock"),
         ("-verbose -n=2", "semaphore (limit 2) at prefix: p"),
@@ -106,24 +108,26 @@ async fn a_program_runs_under_the_lock_and_nothing_is_left() {
              Child terminated, releasing lock\nCleanup succeeded\n"
         );
         let finished = run(&agent, flags, "echo $CONSUL_LOCK_HELD").await;
-        finished.is(0, &text, "");
+        finished.assert_output(0, &text, "");
     }
     // A free lock is acquired however short the timeout is.
     for flags in ["-timeout=1ns", "-timeout=1ns -n=2"] {
-        run(&agent, flags, "echo x").await.is(0, "x\n", "");
+        run(&agent, flags, "echo x")
+            .await
+            .assert_output(0, "x\n", "");
     }
     for (flags, out) in [("", ""), ("-pass-stdin", "input")] {
         let directory = Directory::new();
         let mut command = lock(program(), agent.http_address(), flags, "cat");
         command.stdin(File::open(directory.write("input", "input")).unwrap());
-        finish(command).await.is(0, out, "");
+        finish(command).await.assert_output(0, out, "");
     }
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn a_long_command_runs_and_a_hangup_leaves_no_worker_behind() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let worker = "(trap '' HUP; echo held; exec sleep 60); true";
     let script = format!("{worker} # {}", "x".repeat(10_000));
     let holder = holder(agent.http_address(), "", &script).await;
@@ -133,23 +137,23 @@ async fn a_long_command_runs_and_a_hangup_leaves_no_worker_behind() {
 }
 
 #[tokio::test]
-async fn a_failed_program_decides_the_exit_code_only_on_request() {
-    let agent = TestAgent::settled().await;
+async fn child_exit_code_is_used_only_on_request() {
+    let agent = TestAgent::start_registered().await;
     let text = "Error running handler: exit status 7\n";
-    run(&agent, "", "exit 7").await.is(0, "", text);
+    run(&agent, "", "exit 7").await.assert_output(0, "", text);
     let finished = run(&agent, "-child-exit-code", "exit 7").await;
-    finished.is(2, "", text);
+    finished.assert_output(2, "", text);
     let text = "Error starting handler: exec: \"exit 7\": No such file or directory (os error 2)\n";
     let finished = run(&agent, "-child-exit-code -shell=false", "exit 7").await;
-    finished.is(2, "", text);
+    finished.assert_output(2, "", text);
     stop_clean(agent).await;
 }
 
 #[tokio::test]
-async fn mistakes_run_no_program() {
-    let agent = TestAgent::settled().await;
+async fn invalid_arguments_and_conflicts_run_no_program() {
+    let agent = TestAgent::start_registered().await;
     let text = "Key prefix and child command must be specified\n";
-    ask(&agent, "lock p").await.is(1, "", text);
+    run_cli(&agent, "lock p").await.assert_output(1, "", text);
     for (flags, text) in [
         ("-n=0", "Lock holder limit must be positive\n"),
         ("-timeout=-1s", "Timeout must be positive\n"),
@@ -158,7 +162,9 @@ async fn mistakes_run_no_program() {
             "Number for 'monitor-retry' must be >= 0\n",
         ),
     ] {
-        run(&agent, flags, "echo ran").await.is(1, "", text);
+        run(&agent, flags, "echo ran")
+            .await
+            .assert_output(1, "", text);
     }
     for (held, flags, reason) in [
         ("", "-n=2", "Existing key does not match semaphore use"),
@@ -171,104 +177,106 @@ async fn mistakes_run_no_program() {
     ] {
         let holder = holder(agent.http_address(), held, HOLD).await;
         let text = format!("Lock acquisition failed: {reason}\n");
-        run(&agent, flags, "echo ran").await.is(1, "", &text);
-        holder.finish().await.is(0, "", "");
+        run(&agent, flags, "echo ran")
+            .await
+            .assert_output(1, "", &text);
+        holder.finish().await.assert_output(0, "", "");
     }
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
     let first = holder(address, "", HOLD).await;
     let entry = get(address, "/v1/kv/p/.lock").await.json()[0].clone();
     assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
     assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
     let finished = run(&agent, "-try=50ms", "echo ran").await;
-    finished.is(1, "", TIMED_OUT);
+    finished.assert_output(1, "", TIMED_OUT);
     let waiting = async || {
         let contender = Contender::start(program(), address, "-verbose", HOLD);
-        contender.says("Attempting lock acquisition").await
+        contender.wait_for_line("Attempting lock acquisition").await
     };
     let (interrupted, second) = (waiting().await, waiting().await);
     interrupted.signal("INT");
-    interrupted.finish().await.is(1, "", TIMED_OUT);
-    first.finish().await.is(0, "", "");
-    assert_eq!(second.says("held").await.finish().await.code, 0);
+    interrupted.finish().await.assert_output(1, "", TIMED_OUT);
+    first.finish().await.assert_output(0, "", "");
+    assert_eq!(second.wait_for_line("held").await.finish().await.code, 0);
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn contenders_never_run_together() {
-    let (agent, directory) = (TestAgent::settled().await, Directory::new());
+    let (agent, directory) = (TestAgent::start_registered().await, Directory::new());
     let script = format!(
         "cd {}; mkdir in && sleep 0.05 && rmdir in",
         directory.0.display()
     );
     let start = |()| Contender::start(program(), agent.http_address(), "", &script);
     for contender in [(); 8].map(start) {
-        contender.finish().await.is(0, "", "");
+        contender.finish().await.assert_output(0, "", "");
     }
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
     let first = holder(address, "-n=2 -name=first", LINGER).await;
     let second = holder(address, "-n=2", HOLD).await;
     let finished = run(&agent, "-n=2 -timeout=50ms", "echo ran").await;
-    finished.is(1, "", TIMED_OUT);
+    finished.assert_output(1, "", TIMED_OUT);
     let third = Contender::start(program(), address, "-n=2", HOLD);
     destroy(&agent, "first").await;
-    let third = third.says("held").await;
+    let third = third.wait_for_line("held").await;
     let text = format!("Lock lost: the session no longer holds it\n{TERMINATED}");
-    first.finish().await.is(0, "", &text);
-    second.finish().await.is(0, "", "");
-    third.finish().await.is(0, "", "");
+    first.finish().await.assert_output(0, "", &text);
+    second.finish().await.assert_output(0, "", "");
+    third.finish().await.assert_output(0, "", "");
     stop_clean(agent).await;
 }
 
 #[tokio::test]
-async fn a_lost_lock_ends_the_whole_group_and_its_lock_delay_keeps_others_out() {
-    let agent = TestAgent::settled().await;
+async fn lost_lock_kills_the_process_group_and_lock_delay_blocks_others() {
+    let agent = TestAgent::start_registered().await;
     let holder = holder(agent.http_address(), "-name=x -child-exit-code", LINGER).await;
     destroy(&agent, "x").await;
     let text = format!("Lock lost: the session no longer holds it\n{TERMINATED}");
-    holder.finish().await.is(2, "", &text);
+    holder.finish().await.assert_output(2, "", &text);
     let finished = run(&agent, "-timeout=50ms", "echo ran").await;
-    finished.is(1, "", TIMED_OUT);
+    finished.assert_output(1, "", TIMED_OUT);
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn a_signal_ends_the_program_and_releases_the_lock() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     for name in ["INT", "TERM"] {
         let holder = holder(agent.http_address(), "-timeout=5s", LINGER).await;
         holder.signal(name);
-        holder.finish().await.is(0, "", TERMINATED);
+        holder.finish().await.assert_output(0, "", TERMINATED);
     }
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn a_process_that_ignores_sigterm_is_killed_before_the_lock_is_released() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let script = "(trap '' TERM; echo held; sleep 60) & wait";
     let holder = holder(agent.http_address(), "", script).await;
     holder.signal("TERM");
     let finished = run(&agent, "-timeout=200ms", "echo ran").await;
-    finished.is(1, "", TIMED_OUT);
-    holder.finish().await.is(0, "", TERMINATED);
+    finished.assert_output(1, "", TIMED_OUT);
+    holder.finish().await.assert_output(0, "", TERMINATED);
     stop_clean(agent).await;
 }
 
 #[tokio::test]
 async fn the_program_does_not_outlive_a_killed_command() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let holder = holder(agent.http_address(), "", LINGER).await;
     // Its second child is the watchdog shell that waits for it to die.
     let id = holder.0.id().unwrap();
@@ -281,17 +289,17 @@ async fn the_program_does_not_outlive_a_killed_command() {
     };
     eventually(async || count() == 2).await;
     holder.signal("KILL");
-    let output = timeout(LIMIT, holder.0.wait_with_output()).await;
+    let output = timeout(PROCESS_TIMEOUT, holder.0.wait_with_output()).await;
     output.expect("the whole group ends").unwrap();
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_unreachable_agent_costs_the_lock_once_the_retries_are_used_up() {
-    let agent = TestAgent::settled().await;
-    let front = Front::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
-    let holder = holder(front.address, "-monitor-retry=1", LINGER).await;
-    drop(front);
+async fn lock_is_lost_once_retries_to_the_agent_are_exhausted() {
+    let agent = TestAgent::start_registered().await;
+    let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
+    let holder = holder(proxy.address, "-monitor-retry=1", LINGER).await;
+    drop(proxy);
     let finished = holder.finish().await;
     let lines: Vec<&str> = finished.err.split_inclusive('\n').collect();
     assert_eq!((finished.code, lines.len()), (1, 3), "{finished:?}");
@@ -303,30 +311,34 @@ async fn an_unreachable_agent_costs_the_lock_once_the_retries_are_used_up() {
 }
 
 #[tokio::test]
-async fn renewals_keep_a_session_until_it_ends_or_its_agent_is_unreachable_for_a_ttl() {
-    let agent = TestAgent::with(r#"{"session_ttl_min": "1s"}"#).await;
-    let front = Front::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
-    let through_front = HttpClient::new(front.address.to_string().parse().unwrap(), None, LIMIT);
+async fn renewals_keep_a_session_until_it_is_destroyed_or_unreachable_for_a_ttl() {
+    let agent = TestAgent::with_config(r#"{"session_ttl_min": "1s"}"#).await;
+    let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
+    let through_proxy = HttpClient::new(
+        proxy.address.to_string().parse().unwrap(),
+        None,
+        PROCESS_TIMEOUT,
+    );
     let direct = SessionClient::new(agent.http.clone(), Vec::new());
-    let cut_off = SessionClient::new(through_front, Vec::new());
+    let cut_off = SessionClient::new(through_proxy, Vec::new());
     let ttl = Duration::from_secs(2);
     let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
     eventually(async || create(&direct).await.is_ok()).await;
-    let (kept, orphan) = (
+    let (renewed, orphan) = (
         create(&direct).await.unwrap(),
         create(&cut_off).await.unwrap(),
     );
-    drop(front);
+    drop(proxy);
     let outlive = async {
         let Err(loss) = cut_off.keep_alive(&orphan).await;
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
         // The holder gives up while the session still exists on the servers.
         assert_eq!(sessions(&agent).await.len(), 3);
         eventually(async || sessions(&agent).await.len() == 1).await;
-        assert_eq!(sessions(&agent).await[0]["ID"], kept.id);
-        direct.destroy(&kept.id).await.unwrap();
+        assert_eq!(sessions(&agent).await[0]["ID"], renewed.id);
+        direct.destroy(&renewed.id).await.unwrap();
     };
-    let (Err(loss), ()) = tokio::join!(direct.keep_alive(&kept), outlive);
+    let (Err(loss), ()) = tokio::join!(direct.keep_alive(&renewed), outlive);
     assert!(matches!(loss, SessionLoss::Ended), "{loss}");
     agent.stop().await;
 }

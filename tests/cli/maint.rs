@@ -2,20 +2,20 @@
 
 use serde_json::json;
 
-use super::ask;
+use super::run_cli;
 use crate::support::agent::TestAgent;
 
 #[tokio::test]
-async fn a_node_goes_into_maintenance_and_comes_back() {
+async fn node_maintenance_is_enabled_and_disabled() {
     let agent = TestAgent::start().await;
-    ask(&agent, "maint").await.is(0, "", "");
-    let finished = ask(&agent, "maint -enable -reason=disk").await;
-    finished.is(0, "Node maintenance is now enabled\n", "");
-    let shown = "Node:\n  Name:   n1\n  Reason: disk\n\n";
-    ask(&agent, "maint").await.is(0, shown, "");
-    let finished = ask(&agent, "maint --disable").await;
-    finished.is(0, "Node maintenance is now disabled\n", "");
-    ask(&agent, "maint").await.is(0, "", "");
+    run_cli(&agent, "maint").await.assert_output(0, "", "");
+    let finished = run_cli(&agent, "maint -enable -reason=disk").await;
+    finished.assert_output(0, "Node maintenance is now enabled\n", "");
+    let listing = "Node:\n  Name:   n1\n  Reason: disk\n\n";
+    run_cli(&agent, "maint").await.assert_output(0, listing, "");
+    let finished = run_cli(&agent, "maint --disable").await;
+    finished.assert_output(0, "Node maintenance is now disabled\n", "");
+    run_cli(&agent, "maint").await.assert_output(0, "", "");
     agent.stop().await;
 }
 
@@ -24,35 +24,35 @@ async fn a_service_in_maintenance_leaves_dns() {
     let agent = TestAgent::start().await;
     let service = json!({"Name": "web", "ID": "web/1", "Port": 80});
     agent.register(service).await;
-    let finished = ask(&agent, "maint -enable -service web/1").await;
+    let finished = run_cli(&agent, "maint -enable -service web/1").await;
     let text = "Service maintenance is now enabled for \"web/1\"\n";
-    finished.is(0, text, "");
-    let shown = "Service:\n  ID:     web/1\n  Reason: Maintenance mode is enabled for this \
+    finished.assert_output(0, text, "");
+    let listing = "Service:\n  ID:     web/1\n  Reason: Maintenance mode is enabled for this \
                  service, but no reason was provided. This is a default message.\n\n";
-    ask(&agent, "maint").await.is(0, shown, "");
-    let answer = agent.ask("web.service.consul SRV").await;
+    run_cli(&agent, "maint").await.assert_output(0, listing, "");
+    let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.message.answers.len(), 0);
-    let finished = ask(&agent, "maint -service=web/1 -disable=true").await;
+    let finished = run_cli(&agent, "maint -service=web/1 -disable=true").await;
     let text = "Service maintenance is now disabled for \"web/1\"\n";
-    finished.is(0, text, "");
-    let answer = agent.ask("web.service.consul SRV").await;
+    finished.assert_output(0, text, "");
+    let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.message.answers.len(), 1);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_and_a_service_are_shown_one_after_the_other() {
+async fn maint_lists_node_then_service() {
     let agent = TestAgent::start().await;
     agent.register(json!({"Name": "web"})).await;
-    ask(&agent, "maint -enable -service web -reason b").await;
-    ask(&agent, "maint -enable -reason a").await;
-    let shown = "Node:\n  Name:   n1\n  Reason: a\n\nService:\n  ID:     web\n  Reason: b\n\n";
-    ask(&agent, "maint").await.is(0, shown, "");
+    run_cli(&agent, "maint -enable -service web -reason b").await;
+    run_cli(&agent, "maint -enable -reason a").await;
+    let listing = "Node:\n  Name:   n1\n  Reason: a\n\nService:\n  ID:     web\n  Reason: b\n\n";
+    run_cli(&agent, "maint").await.assert_output(0, listing, "");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_together_is_refused_and_changes_nothing() {
+async fn conflicting_flags_are_rejected_and_change_nothing() {
     let agent = TestAgent::start().await;
     for (arguments, text) in [
         (
@@ -77,8 +77,8 @@ async fn what_makes_no_sense_together_is_refused_and_changes_nothing() {
              registered with ID \"nope\")\n",
         ),
     ] {
-        ask(&agent, arguments).await.is(1, "", text);
+        run_cli(&agent, arguments).await.assert_output(1, "", text);
     }
-    ask(&agent, "maint").await.is(0, "", "");
+    run_cli(&agent, "maint").await.assert_output(0, "", "");
     agent.stop().await;
 }

@@ -4,18 +4,18 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use herald_testkit::Directory;
 
-use super::agent::Running;
-use super::{ask, herald, program};
+use super::agent::AgentProcess;
+use super::{herald, program, run_cli};
 use crate::support::agent::TestAgent;
 use crate::support::http::{get, put};
 
-fn http_address(agent: &Running) -> SocketAddr {
+fn http_address(agent: &AgentProcess) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, agent.ports().0).into()
 }
 
 #[tokio::test]
-async fn an_unknown_field_is_refused_with_the_nearest_known_one() {
-    let agent = Running::start(program(), &["-dev"]).await;
+async fn unknown_field_is_rejected_with_a_suggestion() {
+    let agent = AgentProcess::start(program(), &["-dev"]).await;
     for (path, body, advice) in [
         (
             "agent/service/register",
@@ -45,7 +45,7 @@ async fn an_unknown_field_is_refused_with_the_nearest_known_one() {
 }
 
 #[tokio::test]
-async fn a_part_of_a_configuration_is_validated_alone() {
+async fn partial_configuration_validates_alone() {
     let directory = Directory::new();
     let validate = async |text: &str| {
         herald(&[
@@ -60,22 +60,22 @@ async fn a_part_of_a_configuration_is_validated_alone() {
         r#"check { name = "disk", args = ["true"], interval = "1m" }"#,
         r#"watches = [{ type = "nodes", args = ["true"] }]"#,
     ] {
-        validate(text).await.is(0, valid, "");
+        validate(text).await.assert_output(0, valid, "");
     }
     let warning = "data_dir: is not set: the agent needs it from another file or from -data-dir\n";
     validate(r#"bind_addr = "127.0.0.1""#)
         .await
-        .is(0, valid, warning);
-    let refused = validate(r#"service { name = "web", address = "0.0.0.0" }"#).await;
+        .assert_output(0, valid, warning);
+    let rejected = validate(r#"service { name = "web", address = "0.0.0.0" }"#).await;
     assert!(
-        refused.code == 1 && refused.err.contains("Invalid service address"),
-        "{refused:?}"
+        rejected.code == 1 && rejected.err.contains("Invalid service address"),
+        "{rejected:?}"
     );
 }
 
 #[tokio::test]
-async fn a_console_that_is_off_names_its_flag() {
-    let agent = Running::start(program(), &["-dev", "-ui=false"]).await;
+async fn disabled_console_names_the_flag_that_enables_it() {
+    let agent = AgentProcess::start(program(), &["-dev", "-ui=false"]).await;
     for path in ["/ui", "/ui/", "/ui/dc1/services"] {
         let reply = get(http_address(&agent), path).await;
         assert_eq!(reply.status, 404);
@@ -86,7 +86,7 @@ async fn a_console_that_is_off_names_its_flag() {
 
 #[tokio::test]
 async fn explain_suggests_the_name_that_was_meant() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     let web = serde_json::json!({"Node": "alpha", "Address": "10.0.0.1",
         "Service": {"Service": "web", "Tags": ["v1"]}});
     agent.register_in_catalog(web).await;
@@ -109,7 +109,7 @@ async fn explain_suggests_the_name_that_was_meant() {
         ("web.example.com", None),
         ("consul", None),
     ] {
-        let out = ask(&agent, &format!("explain {name}")).await.out;
+        let out = run_cli(&agent, &format!("explain {name}")).await.out;
         let advice = out
             .lines()
             .find_map(|line| line.split_once("did you mean "));
@@ -119,7 +119,7 @@ async fn explain_suggests_the_name_that_was_meant() {
             "{out}"
         );
     }
-    let out = ask(&agent, "explain database").await.out;
+    let out = run_cli(&agent, "explain database").await.out;
     assert!(out.contains("is database.service.consul"), "{out}");
     agent.stop().await;
 }
@@ -127,25 +127,25 @@ async fn explain_suggests_the_name_that_was_meant() {
 #[tokio::test]
 async fn keyring_reads_keys_from_files() {
     let (old, new) = ("MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA==");
-    let agent = TestAgent::with(&format!(r#"{{"encrypt": "{old}"}}"#)).await;
+    let agent = TestAgent::with_config(&format!(r#"{{"encrypt": "{old}"}}"#)).await;
     let directory = Directory::new();
     for (flag, key) in [("install", new), ("use", new), ("remove", old)] {
         let file = directory.write("key", &format!("{key}\n"));
-        let finished = ask(&agent, &format!("keyring -{flag} @{}", file.display())).await;
+        let finished = run_cli(&agent, &format!("keyring -{flag} @{}", file.display())).await;
         assert_eq!(finished.code, 0, "{finished:?}");
     }
-    let listed = ask(&agent, "keyring -list").await.out;
+    let listed = run_cli(&agent, "keyring -list").await.out;
     assert!(listed.contains(new) && !listed.contains(old), "{listed}");
     let text = "cannot read the key in /nowhere: no such file or directory\n";
-    ask(&agent, "keyring -install @/nowhere")
+    run_cli(&agent, "keyring -install @/nowhere")
         .await
-        .is(1, "", text);
+        .assert_output(1, "", text);
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn a_lone_agent_leaves_without_waiting_for_others() {
-    let agent = Running::start(program(), &["-dev"]).await;
+    let agent = AgentProcess::start(program(), &["-dev"]).await;
     let start = herald_base::clock::monotonic();
     assert_eq!(
         put(http_address(&agent), "/v1/agent/leave", "")
@@ -155,5 +155,5 @@ async fn a_lone_agent_leaves_without_waiting_for_others() {
     );
     // Each of the two pools would otherwise wait 3 s for the leave to propagate.
     assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());
-    assert_eq!(agent.ended().await.0, 0);
+    assert_eq!(agent.wait_for_exit().await.0, 0);
 }

@@ -29,7 +29,7 @@ use tokio::process::Command;
 use crate::support::agent::TestAgent;
 
 /// Maximum run time of a program that a test starts.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn command(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::from(herald_testkit::command(program));
@@ -56,7 +56,7 @@ impl From<Output> for Finished {
 }
 
 pub(crate) async fn finish(mut command: Command) -> Finished {
-    let output = tokio::time::timeout(LIMIT, command.output()).await;
+    let output = tokio::time::timeout(PROCESS_TIMEOUT, command.output()).await;
     output.expect("the program exits in time").unwrap().into()
 }
 
@@ -75,14 +75,14 @@ pub(crate) async fn herald_with(variables: &[(&str, &str)], arguments: &[&str]) 
 impl Finished {
     /// Asserts the exit code, stdout and stderr.
     #[track_caller]
-    pub(crate) fn is(&self, code: i32, out: &str, err: &str) {
+    pub(crate) fn assert_output(&self, code: i32, out: &str, err: &str) {
         let have = (self.code, self.out.as_str(), self.err.as_str());
         assert_eq!(have, (code, out, err));
     }
 }
 
 /// Runs a client command against `agent`.
-pub(crate) async fn ask(agent: &TestAgent, arguments: &str) -> Finished {
+pub(crate) async fn run_cli(agent: &TestAgent, arguments: &str) -> Finished {
     let arguments: Vec<&str> = arguments.split_whitespace().collect();
     let mut command = command(program(), &arguments);
     command.env("CONSUL_HTTP_ADDR", agent.http_address().to_string());

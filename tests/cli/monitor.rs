@@ -6,11 +6,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Child;
 
-use super::agent::Running;
-use super::{LIMIT, command, herald, program, signal};
+use super::agent::AgentProcess;
+use super::{PROCESS_TIMEOUT, command, herald, program, signal};
 use crate::support::eventually;
 use crate::support::http::get;
-use crate::support::script::{Script, head, status};
+use crate::support::script::{ScriptedServer, read_head, status};
 
 const HEAD: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
 
@@ -20,7 +20,7 @@ fn chunk(line: &str) -> String {
 
 /// Starts `monitor` against a server that keeps the stream open, and waits until the first line is
 /// printed.
-async fn watching() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>) {
+async fn start_monitor() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("-http-addr={}", listener.local_addr().unwrap());
     let mut child = command(program(), &["monitor", &address])
@@ -28,51 +28,51 @@ async fn watching() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>
         .spawn()
         .unwrap();
     let (mut stream, _) = listener.accept().await.unwrap();
-    head(&mut stream).await;
+    read_head(&mut stream).await;
     let first = HEAD.to_owned() + &chunk("one\n");
     stream.write_all(first.as_bytes()).await.unwrap();
     let mut out = BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
-    let read = tokio::time::timeout(LIMIT, out.read_line(&mut line)).await;
+    let read = tokio::time::timeout(PROCESS_TIMEOUT, out.read_line(&mut line)).await;
     read.expect("a line is printed immediately").unwrap();
     assert_eq!(line, "one\n");
     (child, stream, out)
 }
 
-async fn code(mut child: Child) -> Option<i32> {
-    let status = tokio::time::timeout(LIMIT, child.wait()).await;
+async fn exit_code(mut child: Child) -> Option<i32> {
+    let status = tokio::time::timeout(PROCESS_TIMEOUT, child.wait()).await;
     status.expect("the command exits in time").unwrap().code()
 }
 
 #[tokio::test]
-async fn what_a_terminal_would_carry_out_is_shown_escaped_except_in_json() {
+async fn control_characters_are_escaped_except_in_json() {
     let json = "{\"message\":\"\\u001b\u{7f}\"}\n";
-    for (format, sent, shown) in [
+    for (format, sent, printed) in [
         (&[][..], "a\u{1b}[2J\tü\r\n", "a\\u{1b}[2J\tü\\r\n"),
         (&["-log-json"], json, json),
     ] {
         let end = HEAD.to_owned() + &chunk(sent) + "0\r\n\r\n";
-        let script = Script::start(vec![end]).await;
+        let script = ScriptedServer::start(vec![end]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], format].concat()).await;
-        assert_eq!(finished.out, shown);
+        assert_eq!(finished.out, printed);
     }
 }
 
 #[tokio::test]
-async fn a_server_says_once_whose_connections_it_refuses_and_which_setting_bounds_them() {
+async fn server_logs_rejected_rpc_connections_with_the_limit_setting() {
     let limits = "limits { rpc_max_conns_per_client = 1 }";
-    let mut agent = Running::start(program(), &["-dev", "-hcl", limits]).await;
+    let mut agent = AgentProcess::start(program(), &["-dev", "-hcl", limits]).await;
     let http = ([127, 0, 0, 1], agent.ports().0).into();
-    let itself = get(http, "/v1/agent/self").await.json();
-    let port = itself["DebugConfig"]["ServerPort"].as_u64().unwrap();
+    let agent_self = get(http, "/v1/agent/self").await.json();
+    let port = agent_self["DebugConfig"]["ServerPort"].as_u64().unwrap();
     let port = u16::try_from(port).unwrap();
     let mut held = Vec::new();
     for _ in 0..3 {
         held.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
     }
     agent
-        .line_with(&["[WARN]", "127.0.0.1", "limits.rpc_max_conns_per_client"])
+        .wait_for_line(&["[WARN]", "127.0.0.1", "limits.rpc_max_conns_per_client"])
         .await;
     agent.child.kill().await.unwrap();
 }
@@ -87,22 +87,22 @@ async fn flags_become_parameters() {
         ),
     ] {
         let end = HEAD.to_owned() + &chunk("a\n") + &chunk("b\n") + "0\r\n\r\n";
-        let mut script = Script::start(vec![end]).await;
+        let mut script = ScriptedServer::start(vec![end]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], arguments].concat()).await;
         let text = "The agent ended the log: it has stopped or crashed.\n";
-        finished.is(1, "a\nb\n", text);
+        finished.assert_output(1, "a\nb\n", text);
         let request = script.request().await;
         assert_eq!(request.lines().next(), Some(expected));
     }
 }
 
 #[tokio::test]
-async fn an_interruption_ends_it_well() {
+async fn signal_exits_with_0() {
     for name in ["INT", "TERM"] {
-        let (child, stream, mut out) = watching().await;
+        let (child, stream, mut out) = start_monitor().await;
         signal(child.id().unwrap(), name);
-        assert_eq!(code(child).await, Some(0));
+        assert_eq!(exit_code(child).await, Some(0));
         let mut rest = String::new();
         out.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "");
@@ -111,8 +111,8 @@ async fn an_interruption_ends_it_well() {
 }
 
 #[tokio::test]
-async fn it_ends_with_its_reader() {
-    let (mut child, mut stream, out) = watching().await;
+async fn monitor_exits_when_its_stdout_is_closed() {
+    let (mut child, mut stream, out) = start_monitor().await;
     drop(out);
     let more = chunk("two\n");
     eventually(async || {
@@ -121,22 +121,22 @@ async fn it_ends_with_its_reader() {
         child.try_wait().unwrap().is_some()
     })
     .await;
-    assert_eq!(code(child).await, Some(0));
+    assert_eq!(exit_code(child).await, Some(0));
 }
 
 #[tokio::test]
-async fn a_refusal_is_shown() {
+async fn error_response_is_printed() {
     let text = "Bad request: Unknown log level: bogus";
-    let script = Script::start(vec![status("400 Bad Request", text)]).await;
+    let script = ScriptedServer::start(vec![status("400 Bad Request", text)]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["monitor", "-log-level", "bogus", &address]).await;
-    let shown = format!("Error starting monitor: Unexpected response code: 400 ({text})\n");
-    finished.is(1, "", &shown);
+    let printed = format!("Error starting monitor: Unexpected response code: 400 ({text})\n");
+    finished.assert_output(1, "", &printed);
 }
 
 #[tokio::test]
 async fn a_connection_that_breaks_is_an_error() {
-    let script = Script::start(vec![HEAD.to_owned() + &chunk("a\n")]).await;
+    let script = ScriptedServer::start(vec![HEAD.to_owned() + &chunk("a\n")]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["monitor", &address]).await;
     assert_eq!((finished.code, finished.out.as_str()), (1, "a\n"));
@@ -148,8 +148,8 @@ async fn a_connection_that_breaks_is_an_error() {
 }
 
 #[tokio::test]
-async fn the_log_of_a_real_agent_is_shown_at_the_level_asked_for() {
-    let agent = Running::start(program(), &["-dev", "-log-level=error"]).await;
+async fn real_agents_log_is_streamed_at_the_requested_level() {
+    let agent = AgentProcess::start(program(), &["-dev", "-log-level=error"]).await;
     let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
     let mut child = command(program(), &["monitor", &address, "-log-level=info"])
         .stdout(Stdio::piped())
@@ -158,7 +158,7 @@ async fn the_log_of_a_real_agent_is_shown_at_the_level_asked_for() {
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     // A request may come before the monitor has subscribed, so repeat until one is logged.
-    let line = tokio::time::timeout(LIMIT, async {
+    let line = tokio::time::timeout(PROCESS_TIMEOUT, async {
         loop {
             let name = "-name=a_b.c";
             herald(&["services", "register", &address, name]).await;
@@ -175,13 +175,13 @@ async fn the_log_of_a_real_agent_is_shown_at_the_level_asked_for() {
     let line = line.await.expect("the agent logs something");
     let part = "[WARN]  local: the service name is not a valid host name";
     assert!(line.contains(part), "{line}");
-    agent.end("TERM").await;
-    let finished = tokio::time::timeout(LIMIT, child.wait_with_output()).await;
+    agent.stop_with("TERM").await;
+    let finished = tokio::time::timeout(PROCESS_TIMEOUT, child.wait_with_output()).await;
     let finished = finished.expect("monitor exits with the agent").unwrap();
     assert_eq!(finished.status.code(), Some(1));
-    let said = String::from_utf8(finished.stderr).unwrap();
+    let stderr = String::from_utf8(finished.stderr).unwrap();
     assert_eq!(
-        said,
+        stderr,
         "The agent ended the log: it has stopped or crashed.\n"
     );
 }

@@ -6,12 +6,12 @@ use serde_json::json;
 
 use herald_testkit::Directory;
 
-use super::{ask, herald};
+use super::{herald, run_cli};
 use crate::support::agent::TestAgent;
-use crate::support::script::{Script, status};
+use crate::support::script::{ScriptedServer, status};
 
 #[tokio::test]
-async fn members_are_a_table() {
+async fn members_prints_a_table() {
     let agent = TestAgent::start().await;
     let version = env!("CARGO_PKG_VERSION");
     let table = |name: &str, address: SocketAddr| {
@@ -25,11 +25,11 @@ async fn members_are_a_table() {
     };
     let lan = table("n1  ", agent.lan());
     for arguments in ["members", "members -status=al.ve", "members -segment _all"] {
-        ask(&agent, arguments).await.is(0, &lan, "");
+        run_cli(&agent, arguments).await.assert_output(0, &lan, "");
     }
     let wan = table("n1.dc1", agent.wan());
     for arguments in ["members -wan", "members --wan=true"] {
-        ask(&agent, arguments).await.is(0, &wan, "");
+        run_cli(&agent, arguments).await.assert_output(0, &wan, "");
     }
     agent.stop().await;
 }
@@ -55,22 +55,26 @@ async fn members_show_their_tags_in_order() {
         tags.join(","),
         width = address.len()
     );
-    ask(&agent, "members -detailed").await.is(0, &table, "");
+    run_cli(&agent, "members -detailed")
+        .await
+        .assert_output(0, &table, "");
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn members_without_a_match_exit_with_2() {
     let agent = TestAgent::start().await;
-    ask(&agent, "members -status failed").await.is(2, "", "");
-    let finished = ask(&agent, "members -status [").await;
+    run_cli(&agent, "members -status failed")
+        .await
+        .assert_output(2, "", "");
+    let finished = run_cli(&agent, "members -status [").await;
     assert!(finished.code == 1 && finished.err.starts_with("Failed to compile status regexp"));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_agent_that_does_not_listen_is_named() {
-    let refused = "dial tcp 127.0.0.1:9: connect: connection refused\n";
+async fn connection_error_names_the_address() {
+    let error = "dial tcp 127.0.0.1:9: connect: connection refused\n";
     for (arguments, what, path) in [
         (
             &["members"][..],
@@ -102,8 +106,8 @@ async fn an_agent_that_does_not_listen_is_named() {
         ),
     ] {
         let finished = herald(&[arguments, &["-http-addr=127.0.0.1:9"]].concat()).await;
-        let text = format!("Error {what}: Get \"http://127.0.0.1:9/v1/{path}\": {refused}");
-        finished.is(1, "", &text);
+        let text = format!("Error {what}: Get \"http://127.0.0.1:9/v1/{path}\": {error}");
+        finished.assert_output(1, "", &text);
     }
 }
 
@@ -112,8 +116,8 @@ async fn services_are_registered_listed_and_deregistered() {
     let agent = TestAgent::start().await;
     let flags = "services register -name web -id w1 -port 80 -tag v2 -tag v1 -meta a=b \
                  -tagged-address lan=10.0.0.9:81";
-    let finished = ask(&agent, flags).await;
-    finished.is(0, "Registered service: web\n", "");
+    let finished = run_cli(&agent, flags).await;
+    finished.assert_output(0, "Registered service: web\n", "");
     let found: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
     assert_eq!(found["Meta"], json!({"a": "b"}));
     assert_eq!(
@@ -126,54 +130,54 @@ async fn services_are_registered_listed_and_deregistered() {
         ("catalog services -node n1", "consul\nweb\n"),
         ("catalog services -node n1 -tags", "consul\nweb     v1,v2\n"),
     ] {
-        ask(&agent, arguments).await.is(0, table, "");
+        run_cli(&agent, arguments).await.assert_output(0, table, "");
     }
     let text = "No services match the given query - try expanding your search.\n";
-    let finished = ask(&agent, "catalog services -node-meta rack=7").await;
-    finished.is(0, "", text);
-    let finished = ask(&agent, "services deregister -id w1").await;
-    finished.is(0, "Deregistered service: w1\n", "");
+    let finished = run_cli(&agent, "catalog services -node-meta rack=7").await;
+    finished.assert_output(0, "", text);
+    let finished = run_cli(&agent, "services deregister -id w1").await;
+    finished.assert_output(0, "Deregistered service: w1\n", "");
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let agent = TestAgent::start().await;
-    ask(&agent, "services register -name web -id front-1").await;
+    run_cli(&agent, "services register -name web -id front-1").await;
     for id in ["web", "fornt-1"] {
         let text =
             format!("This agent has no service with the id {id:?}, did you mean \"front-1\"?\n");
-        ask(&agent, &format!("services deregister -id {id}"))
+        run_cli(&agent, &format!("services deregister -id {id}"))
             .await
-            .is(1, "", &text);
+            .assert_output(1, "", &text);
     }
-    ask(&agent, "services deregister -id front-1").await;
+    run_cli(&agent, "services deregister -id front-1").await;
     let directory = Directory::new();
     let text = r#"{"services": [{"id": "gone", "name": "web"}, {"name": "db"}]}"#;
     let file = directory.write("web.json", text);
-    ask(&agent, "services register -name db").await;
-    let finished = ask(&agent, &format!("services deregister {}", file.display())).await;
+    run_cli(&agent, "services register -name db").await;
+    let finished = run_cli(&agent, &format!("services deregister {}", file.display())).await;
     // Services after a missing one are still deregistered.
     let text = "This agent has no service with the id \"gone\". Only the agent that registered a \
                 service can remove it: see -http-addr.\n";
-    finished.is(1, "Deregistered service: db\n", text);
+    finished.assert_output(1, "Deregistered service: db\n", text);
     let none: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
     assert_eq!(none, json!({}));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_404_of_something_that_is_no_agent_is_an_error() {
-    let script = Script::start(vec![status("404 Not Found", "no such page")]).await;
+async fn deregister_fails_on_a_404_that_is_not_from_an_agent() {
+    let script = ScriptedServer::start(vec![status("404 Not Found", "no such page")]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["services", "deregister", "-id=w1", &address]).await;
-    let refused = "Error deregistering service \"w1\": Unexpected response code: 404 (no such \
+    let error = "Error deregistering service \"w1\": Unexpected response code: 404 (no such \
                    page)\n";
-    finished.is(1, "", refused);
+    finished.assert_output(1, "", error);
 }
 
 #[tokio::test]
-async fn what_describes_no_service_is_refused_before_anyone_is_asked() {
+async fn invalid_service_arguments_are_rejected_before_any_request() {
     for (arguments, text) in [
         (
             &["register"][..],
@@ -202,12 +206,12 @@ async fn what_describes_no_service_is_refused_before_anyone_is_asked() {
         ),
     ] {
         let finished = herald(&[&["services"], arguments].concat()).await;
-        finished.is(1, "", text);
+        finished.assert_output(1, "", text);
     }
 }
 
 #[tokio::test]
-async fn what_a_terminal_would_carry_out_is_shown_escaped() {
+async fn control_characters_are_escaped() {
     let agent = TestAgent::start().await;
     agent
         .register_in_catalog(json!({"Node": "n\u{1b}2", "Address": "10.0.0.7",
@@ -222,49 +226,57 @@ async fn what_a_terminal_would_carry_out_is_shown_escaped() {
         ("catalog services -tags", tags),
         ("catalog nodes -node-meta rack=7\u{7}", nodes),
     ] {
-        ask(&agent, arguments).await.is(0, expected, "");
+        run_cli(&agent, arguments)
+            .await
+            .assert_output(0, expected, "");
     }
-    let detailed = ask(&agent, "catalog nodes -detailed").await.out;
+    let detailed = run_cli(&agent, "catalog nodes -detailed").await.out;
     assert!(detailed.contains("rack=7\\u{7}\n"), "{detailed}");
-    let explained = ask(&agent, "explain web\u{1b}[2J.service.consul SRV").await;
+    let explained = run_cli(&agent, "explain web\u{1b}[2J.service.consul SRV").await;
     assert_eq!(explained.code, 0, "{}", explained.err);
     assert!(explained.out.contains("n\\u{1b}2"), "{}", explained.out);
     let reason = "-reason=down\u{1b}]0;title\u{7}\nReason:";
     let address = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["maint", "-enable", reason, &address]).await;
-    finished.is(0, "Node maintenance is now enabled\n", "");
-    let shown = "Node:\n  Name:   n1\n  Reason: down\\u{1b}]0;title\\u{7}\\nReason:\n\n";
-    ask(&agent, "maint").await.is(0, shown, "");
+    finished.assert_output(0, "Node maintenance is now enabled\n", "");
+    let printed = "Node:\n  Name:   n1\n  Reason: down\\u{1b}]0;title\\u{7}\\nReason:\n\n";
+    run_cli(&agent, "maint").await.assert_output(0, printed, "");
     let registered = herald(&["services", "register", &address, "-name=x\u{1b}c"]).await;
-    registered.is(0, "Registered service: x\\u{1b}c\n", "");
+    registered.assert_output(0, "Registered service: x\\u{1b}c\n", "");
     for text in [&explained.out, &detailed] {
         assert!(
             text.chars()
-                .all(|letter| "\n\t".contains(letter) || !letter.is_control())
+                .all(|character| "\n\t".contains(character) || !character.is_control())
         );
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn members_and_figures_and_refusals_of_others_are_shown_escaped() {
+async fn control_characters_in_members_stats_and_errors_are_escaped() {
     let member = r#"[{"Name": "n\u001b1", "Addr": "10.0.0.1", "Port": 8301, "Status": 1,
         "ProtocolCur": 2, "Tags": {"role": "node", "dc": "d\u0007", "build": "1\n2"}}]"#;
-    let figures = r#"{"Stats": {"a\u001b": {"k\n": "v\u0007"}}}"#;
-    let answers = vec![
+    let stats = r#"{"Stats": {"a\u001b": {"k\n": "v\u0007"}}}"#;
+    let responses = vec![
         status("200 OK", member),
-        status("200 OK", figures),
+        status("200 OK", stats),
         status("500 Internal Server Error", "no\u{1b}[31m"),
     ];
-    let script = Script::start(answers).await;
+    let script = ScriptedServer::start(responses).await;
     let address = format!("-http-addr={}", script.address);
     let table = "Node      Address        Status  Type    Build  Protocol  DC      Segment\n\
                  n\\u{1b}1  10.0.0.1:8301  alive   client  1\\n2   2         d\\u{7}  <default>\n";
-    herald(&["members", &address]).await.is(0, table, "");
-    let shown = "a\\u{1b}:\n\tk\\n = v\\u{7}\n";
-    herald(&["info", &address]).await.is(0, shown, "");
-    let refused = "Error getting checks: Unexpected response code: 500 (no\\u{1b}[31m)\n";
-    herald(&["maint", &address]).await.is(1, "", refused);
+    herald(&["members", &address])
+        .await
+        .assert_output(0, table, "");
+    let printed = "a\\u{1b}:\n\tk\\n = v\\u{7}\n";
+    herald(&["info", &address])
+        .await
+        .assert_output(0, printed, "");
+    let error = "Error getting checks: Unexpected response code: 500 (no\\u{1b}[31m)\n";
+    herald(&["maint", &address])
+        .await
+        .assert_output(1, "", error);
 }
 
 #[tokio::test]
@@ -277,7 +289,7 @@ async fn services_of_a_file_are_registered() {
             "check": {"id": "alive", "ttl": "1h", "status": "passing"}}], "service": {"name": "db"}}"#,
     );
     let file = file.to_str().unwrap();
-    let finished = ask(&agent, &format!("services register {file}")).await;
+    let finished = run_cli(&agent, &format!("services register {file}")).await;
     let mut lines: Vec<&str> = finished.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(
@@ -288,7 +300,7 @@ async fn services_of_a_file_are_registered() {
     );
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
-    let finished = ask(&agent, &format!("services deregister {file}")).await;
+    let finished = run_cli(&agent, &format!("services deregister {file}")).await;
     assert_eq!((finished.code, finished.out.lines().count()), (0, 2));
     agent.stop().await;
 }
@@ -317,9 +329,9 @@ async fn services_of_a_file_in_hcl_are_registered() {
         "#,
     );
     let file = file.to_str().unwrap();
-    let registered = ask(&agent, &format!("services register {file}")).await;
+    let registered = run_cli(&agent, &format!("services register {file}")).await;
     let lines = "Registered service: web\nRegistered service: db\n";
-    registered.is(0, lines, "");
+    registered.assert_output(0, lines, "");
     let found: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
     assert_eq!(
         (&found["Service"], &found["Port"], &found["Tags"]),
@@ -331,8 +343,8 @@ async fn services_of_a_file_in_hcl_are_registered() {
     assert_eq!(found["Weights"], json!({"Passing": 3, "Warning": 1}));
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
-    let removed = ask(&agent, &format!("services deregister {file}")).await;
-    removed.is(
+    let removed = run_cli(&agent, &format!("services deregister {file}")).await;
+    removed.assert_output(
         0,
         "Deregistered service: w1\nDeregistered service: db\n",
         "",
@@ -343,9 +355,9 @@ async fn services_of_a_file_in_hcl_are_registered() {
 }
 
 #[tokio::test]
-async fn mistakes_in_files_of_services_are_told_with_their_lines_before_anyone_is_asked() {
+async fn service_file_errors_are_reported_with_line_numbers_before_any_request() {
     let directory = Directory::new();
-    for (name, text, complaint) in [
+    for (name, text, expected_error) in [
         (
             "port.hcl",
             "service {\n name = \"web\"\n prot = 80\n}",
@@ -375,17 +387,17 @@ async fn mistakes_in_files_of_services_are_told_with_their_lines_before_anyone_i
     ] {
         let file = directory.write(name, text);
         let finished = herald(&["services", "register", file.to_str().unwrap()]).await;
-        let place = format!("{}/", directory.0.display());
+        let prefix = format!("{}/", directory.0.display());
         assert_eq!(
-            (finished.code, &*finished.err.replace(&place, "")),
-            (1, complaint)
+            (finished.code, &*finished.err.replace(&prefix, "")),
+            (1, expected_error)
         );
     }
     let file = directory.write("nameless.hcl", "service { port = 80 }");
     let file = file.to_str().unwrap();
     let finished = herald(&["services", "deregister", file]).await;
-    let complaint = format!("{file}: a service has neither id nor name\n");
-    finished.is(1, "", &complaint);
+    let expected_error = format!("{file}: a service has neither id nor name\n");
+    finished.assert_output(1, "", &expected_error);
 }
 
 #[tokio::test]
@@ -424,11 +436,11 @@ async fn the_catalog_is_listed() {
         ("catalog nodes -service db -detailed", &detailed),
         ("catalog nodes -node-meta row=2 -detailed", &detailed),
     ] {
-        ask(&agent, arguments).await.is(0, table, "");
+        run_cli(&agent, arguments).await.assert_output(0, table, "");
     }
     let text = "No nodes match the given query - try expanding your search.\n";
-    let finished = ask(&agent, "catalog nodes -service none").await;
-    finished.is(0, "", text);
+    let finished = run_cli(&agent, "catalog nodes -service none").await;
+    finished.assert_output(0, "", text);
     for (arguments, text) in [
         (
             "catalog nodes -node-meta rack",
@@ -439,20 +451,21 @@ async fn the_catalog_is_listed() {
             "Error listing nodes: Unexpected response code: 400 (No path to datacenter)\n",
         ),
     ] {
-        ask(&agent, arguments).await.is(1, "", text);
+        run_cli(&agent, arguments).await.assert_output(1, "", text);
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn filters_are_passed_on_as_typed() {
-    let mut script = Script::start(vec![status("200 OK", "[]"), status("200 OK", "{}")]).await;
+async fn filters_are_forwarded_verbatim() {
+    let mut script =
+        ScriptedServer::start(vec![status("200 OK", "[]"), status("200 OK", "{}")]).await;
     let address = format!("-http-addr={}", script.address);
     for (kind, text) in [("nodes", "nodes"), ("services", "services")] {
         let filter = "-filter=Meta.rack == \"7\" and a";
         let finished = herald(&["catalog", kind, &address, filter]).await;
         let text = format!("No {text} match the given query - try expanding your search.\n");
-        finished.is(0, "", &text);
+        finished.assert_output(0, "", &text);
         let request = script.request().await;
         let expected = format!(
             "GET /v1/catalog/{kind}?filter=Meta.rack%20%3D%3D%20%227%22%20and%20a HTTP/1.1"
@@ -462,26 +475,26 @@ async fn filters_are_passed_on_as_typed() {
 }
 
 #[tokio::test]
-async fn info_shows_figures_in_groups() {
+async fn info_prints_stats_in_groups() {
     let agent = TestAgent::start().await;
     let own: serde_json::Value = agent.http.get("/v1/agent/self").await.unwrap();
-    let finished = ask(&agent, "info").await;
+    let finished = run_cli(&agent, "info").await;
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
     let groups = own["Stats"].as_object().unwrap();
-    let shape = groups.iter().flat_map(|(group, figures)| {
-        let keys = figures.as_object().unwrap().keys();
+    let shape = groups.iter().flat_map(|(group, stats)| {
+        let keys = stats.as_object().unwrap().keys();
         let lines = keys.map(|key| format!("\t{key} = "));
         std::iter::once(format!("{group}:")).chain(lines)
     });
     // Compare only the keys, since values may change between the two requests.
-    let shown = finished
+    let printed = finished
         .out
         .lines()
         .map(|line| match line.split_once("= ") {
             Some((key, _)) => format!("{key}= "),
             None => line.to_owned(),
         });
-    assert!(shown.eq(shape), "{}", finished.out);
+    assert!(printed.eq(shape), "{}", finished.out);
     for line in ["\nconsul:\n\tacl = disabled\n", "\tserver = true\n"] {
         assert!(finished.out.contains(line), "{}", finished.out);
     }

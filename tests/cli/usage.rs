@@ -12,17 +12,21 @@ async fn without_a_command_usage_goes_to_stderr_and_127_is_the_exit_code() {
 }
 
 #[tokio::test]
-async fn a_misspelt_command_is_told_in_one_line_with_the_nearest_name() {
+async fn misspelt_command_gets_a_one_line_suggestion() {
     let text = "There is no command \"membrs\", did you mean herald members?\n";
-    herald(&["membrs", "-wan"]).await.is(127, "", text);
+    herald(&["membrs", "-wan"])
+        .await
+        .assert_output(127, "", text);
     let text = "There is no command \"nope\" (herald -h lists the commands)\n";
-    herald(&["nope", "-h"]).await.is(127, "", text);
+    herald(&["nope", "-h"]).await.assert_output(127, "", text);
     let text = "There is no command \"node\", did you mean herald catalog nodes?\n";
-    herald(&["catalog", "node"]).await.is(1, "", text);
+    herald(&["catalog", "node"])
+        .await
+        .assert_output(1, "", text);
 }
 
 #[tokio::test]
-async fn help_is_no_error() {
+async fn help_exits_with_0() {
     for arguments in [
         &["-h"][..],
         &["--help"],
@@ -54,8 +58,10 @@ Subcommands:
     nodes          Lists the nodes of a datacenter
     services       Lists the services of a datacenter
 ";
-    herald(&["catalog"]).await.is(1, "", catalog);
-    herald(&["catalog", "--help"]).await.is(0, catalog, "");
+    herald(&["catalog"]).await.assert_output(1, "", catalog);
+    herald(&["catalog", "--help"])
+        .await
+        .assert_output(0, catalog, "");
     let services = "\
 Usage: herald services <subcommand> [options]
 
@@ -67,7 +73,7 @@ Subcommands:
     drain          Removes an instance from lookups before it stops
     register       Adds services to an agent
 ";
-    herald(&["services"]).await.is(1, "", services);
+    herald(&["services"]).await.assert_output(1, "", services);
 }
 
 #[tokio::test]
@@ -77,34 +83,36 @@ async fn the_version_is_printed() {
         env!("CARGO_PKG_VERSION")
     );
     for arguments in [&["version"][..], &["-v"], &["--version"], &["-version"]] {
-        herald(arguments).await.is(0, &text, "");
+        herald(arguments).await.assert_output(0, &text, "");
     }
 }
 
 #[tokio::test]
-async fn flags_must_be_known_and_stand_after_the_command() {
+async fn flags_must_be_known_and_follow_the_command() {
     let text = "flag provided but not defined: -stael, did you mean -stale?\n";
     let finished = herald(&["catalog", "nodes", "-stael"]).await;
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
     let usage = herald(&["-h"]).await.out;
     let text = format!(
         "Invalid flags before the subcommand. If these flags are for\n\
          the subcommand, please put them after the subcommand.\n\n{usage}\n"
     );
     for flag in ["-http-addr=127.0.0.1:1", "--token", "-stale"] {
-        herald(&[flag, "members"]).await.is(1, "", &text);
+        herald(&[flag, "members"]).await.assert_output(1, "", &text);
     }
 }
 
 #[tokio::test]
-async fn commands_to_come_say_what_is_missing() {
+async fn planned_commands_say_what_is_missing() {
     let text =
         "The command \"snapshot\" is not supported yet: herald cannot save or restore snapshots.\n";
-    herald(&["snapshot", "get", "-x"]).await.is(1, "", text);
+    herald(&["snapshot", "get", "-x"])
+        .await
+        .assert_output(1, "", text);
 }
 
 #[tokio::test]
-async fn commands_that_are_not_offered_say_why() {
+async fn unsupported_commands_say_why() {
     for (name, reason) in [
         ("acl", "herald has no access control lists"),
         (
@@ -118,12 +126,14 @@ async fn commands_that_are_not_offered_say_why() {
         ),
     ] {
         let text = format!("The command \"{name}\" is not offered: {reason}.\n");
-        herald(&[name, "get", "-x"]).await.is(1, "", &text);
+        herald(&[name, "get", "-x"])
+            .await
+            .assert_output(1, "", &text);
     }
 }
 
 #[tokio::test]
-async fn what_old_guides_type_to_join_is_understood() {
+async fn legacy_join_syntax_is_accepted() {
     let notice = "-rpc-addr=127.0.0.254:8400: there is no RPC interface for commands any more; \
                   asking 127.0.0.254:8500 over HTTP. -http-addr=127.0.0.254:8500 says the same \
                   without this notice.\n";
@@ -132,14 +142,14 @@ async fn what_old_guides_type_to_join_is_understood() {
                    127.0.0.254:8500: connect: connection refused\nFailed to join any nodes.\n";
     let arguments = ["join", "-rpc-addr=127.0.0.254:8400", "127.0.0.1"];
     let finished = herald(&arguments).await;
-    finished.is(1, "", &format!("{notice}{refused}"));
+    finished.assert_output(1, "", &format!("{notice}{refused}"));
     let finished = herald(&["join", "-nope"]).await;
     let text = "flag provided but not defined: -nope (herald join -h lists the flags)\n";
-    finished.is(1, "", text);
+    finished.assert_output(1, "", text);
 }
 
 #[tokio::test]
-async fn every_command_explains_itself() {
+async fn every_command_has_help() {
     let finished = herald(&["-h"]).await;
     let commands: Vec<&str> = finished
         .out
@@ -173,7 +183,7 @@ Usage: herald validate [options] [FILES...]
   -quiet
      Print nothing if the configuration is valid
 ";
-    herald(&["validate", "-h"]).await.is(0, text, "");
+    herald(&["validate", "-h"]).await.assert_output(0, text, "");
     let finished = herald(&["members", "-h"]).await;
     let part = "
   -http-addr=<address>
@@ -186,7 +196,7 @@ Usage: herald validate [options] [FILES...]
 }
 
 #[tokio::test]
-async fn a_mistake_in_a_flag_is_told_in_one_line() {
+async fn flag_error_is_reported_in_one_line() {
     for (arguments, text) in [
         (
             &["explain", "web.service.consul", "-htp-addr=127.0.0.1:1"][..],
@@ -198,23 +208,23 @@ async fn a_mistake_in_a_flag_is_told_in_one_line() {
         ),
         (&["agent", "-bind"][..], "flag needs an argument: -bind\n"),
     ] {
-        herald(arguments).await.is(1, "", text);
+        herald(arguments).await.assert_output(1, "", text);
     }
 }
 
 #[tokio::test]
-async fn a_flag_behind_a_name_says_whom_to_ask() {
+async fn http_addr_flag_may_follow_a_positional_argument() {
     let finished = herald(&["explain", "web.service.consul", "-http-addr=127.0.0.254:1"]).await;
     assert!(finished.err.contains("127.0.0.254:1"), "{}", finished.err);
 }
 
 #[tokio::test]
-async fn a_key_is_32_octets_in_base64_and_never_the_same() {
+async fn keygen_prints_32_random_bytes_in_base64() {
     let (first, second) = (herald(&["keygen"]).await, herald(&["keygen"]).await);
     for finished in [&first, &second] {
         let key = finished.out.strip_suffix('\n').unwrap();
-        let octets = data_encoding::BASE64.decode(key.as_bytes()).unwrap();
-        assert_eq!((finished.code, octets.len(), key.len()), (0, 32, 44));
+        let bytes = data_encoding::BASE64.decode(key.as_bytes()).unwrap();
+        assert_eq!((finished.code, bytes.len(), key.len()), (0, 32, 44));
     }
     assert_ne!(first.out, second.out);
 }

@@ -7,10 +7,10 @@ use tokio::process::Child;
 
 use herald_testkit::Directory;
 
-use super::{LIMIT, ask, command, herald, program, signal};
+use super::{PROCESS_TIMEOUT, command, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
-use crate::support::script::{Script, indexed, status};
+use crate::support::script::{ScriptedServer, indexed, status};
 
 fn start(address: &str, arguments: &[&str]) -> Child {
     let address = format!("-http-addr={address}");
@@ -21,24 +21,26 @@ fn start(address: &str, arguments: &[&str]) -> Child {
         .unwrap()
 }
 
-async fn code(mut child: Child) -> Option<i32> {
-    let status = tokio::time::timeout(LIMIT, child.wait()).await;
+async fn exit_code(mut child: Child) -> Option<i32> {
+    let status = tokio::time::timeout(PROCESS_TIMEOUT, child.wait()).await;
     status.expect("the command exits in time").unwrap().code()
 }
 
 #[tokio::test]
-async fn without_a_program_a_view_is_shown_once() {
+async fn without_a_handler_the_result_is_printed_once() {
     let agent = TestAgent::start().await;
     let service = json!({"Name": "web", "Tags": ["v1"], "Check": {"TTL": "1h", "Status": "warning",
         "Name": "<alive>"}});
     agent.register(service).await;
     let shown = "{\n    \"consul\": [],\n    \"web\": [\n        \"v1\"\n    ]\n}\n";
-    ask(&agent, "watch -type services").await.is(0, shown, "");
-    let finished = ask(&agent, "watch -type=service -service=web -tag=v2").await;
-    finished.is(0, "[]\n", "");
-    let finished = ask(&agent, "watch -type=service -service=web -passingonly true").await;
-    finished.is(0, "[]\n", "");
-    let finished = ask(&agent, "watch -type=service -service=web").await;
+    run_cli(&agent, "watch -type services")
+        .await
+        .assert_output(0, shown, "");
+    let finished = run_cli(&agent, "watch -type=service -service=web -tag=v2").await;
+    finished.assert_output(0, "[]\n", "");
+    let finished = run_cli(&agent, "watch -type=service -service=web -passingonly true").await;
+    finished.assert_output(0, "[]\n", "");
+    let finished = run_cli(&agent, "watch -type=service -service=web").await;
     let found: serde_json::Value = serde_json::from_str(&finished.out).unwrap();
     assert_eq!(found[0]["Service"]["Service"], "web");
     // Keys are in the API's order, not sorted.
@@ -47,13 +49,13 @@ async fn without_a_program_a_view_is_shown_once() {
         "{}",
         finished.out
     );
-    let finished = ask(&agent, "watch -type=nodes").await;
+    let finished = run_cli(&agent, "watch -type=nodes").await;
     assert!(
         finished.out.contains("\n        \"Node\": \"n1\",\n"),
         "{}",
         finished.out
     );
-    let finished = ask(&agent, "watch -type=checks -state=warning").await;
+    let finished = run_cli(&agent, "watch -type=checks -state=warning").await;
     assert!(
         finished.out.contains("\"Name\": \"\\u003calive\\u003e\""),
         "{}",
@@ -63,7 +65,7 @@ async fn without_a_program_a_view_is_shown_once() {
 }
 
 #[tokio::test]
-async fn a_program_is_run_now_and_at_each_change() {
+async fn handler_runs_initially_and_on_each_change() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
     let (seen, indexes) = (directory.0.join("seen"), directory.0.join("indexes"));
@@ -73,7 +75,7 @@ async fn a_program_is_run_now_and_at_each_change() {
         indexes.display()
     );
     // An empty catalog and the first entry, the agent itself, have the same index.
-    eventually(async || ask(&agent, "catalog services").await.out == "consul\n").await;
+    eventually(async || run_cli(&agent, "catalog services").await.out == "consul\n").await;
     let address = agent.http_address().to_string();
     let child = start(&address, &["-type=services", &program]);
     let last = || directory.lines("seen").pop().unwrap_or_default();
@@ -88,16 +90,16 @@ async fn a_program_is_run_now_and_at_each_change() {
         "{indexes:?}"
     );
     signal(child.id().unwrap(), "INT");
-    assert_eq!(code(child).await, Some(0));
+    assert_eq!(exit_code(child).await, Some(0));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn keys_are_shown_and_followed() {
+async fn key_watches_print_and_track_changes() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
-    ask(&agent, "watch -type=key -key=a/b")
+    run_cli(&agent, "watch -type=key -key=a/b")
         .await
-        .is(0, "null\n", "");
+        .assert_output(0, "null\n", "");
     let program = format!("cat >>{}/seen", directory.0.display());
     let address = agent.http_address().to_string();
     let child = start(&address, &["-type=keyprefix", "-prefix=a/", &program]);
@@ -120,18 +122,18 @@ async fn keys_are_shown_and_followed() {
 }}
 "#
     );
-    ask(&agent, "watch -type=key -key=a/b")
+    run_cli(&agent, "watch -type=key -key=a/b")
         .await
-        .is(0, &shown, "");
+        .assert_output(0, &shown, "");
     signal(child.id().unwrap(), "INT");
-    assert_eq!(code(child).await, Some(0));
+    assert_eq!(exit_code(child).await, Some(0));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_program_gets_each_event_once() {
+async fn handler_gets_each_event_once() {
     // Event indexes are not monotonic, and old events drop out of the list.
-    let mut script = Script::start(vec![
+    let mut script = ScriptedServer::start(vec![
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(5, r#"[{"ID":"a"},{"ID":"b"},{"ID":"c"}]"#),
@@ -166,12 +168,12 @@ async fn a_program_gets_each_event_once() {
         ]
     );
     signal(child.id().unwrap(), "TERM");
-    assert_eq!(code(child).await, Some(0));
+    assert_eq!(exit_code(child).await, Some(0));
 }
 
 #[tokio::test]
-async fn an_index_that_goes_back_begins_again() {
-    let mut script = Script::start(vec![
+async fn watch_restarts_when_the_index_goes_backwards() {
+    let mut script = ScriptedServer::start(vec![
         indexed(10, "{\"a\":[]}"),
         // A new index with the same content does not run the handler.
         indexed(11, "{\"a\":[]}"),
@@ -201,12 +203,12 @@ async fn an_index_that_goes_back_begins_again() {
         ["10 {\"a\":[]}", "5 {\"b\":[]}", "6 {\"c\":[]}"]
     );
     signal(child.id().unwrap(), "TERM");
-    assert_eq!(code(child).await, Some(0));
+    assert_eq!(exit_code(child).await, Some(0));
 }
 
 #[tokio::test]
-async fn after_an_error_it_waits_and_goes_on_until_the_program_fails() {
-    let script = Script::start(vec![
+async fn watch_retries_after_errors_until_the_handler_fails() {
+    let script = ScriptedServer::start(vec![
         indexed(10, "{\"a\":[]}"),
         status("500 Internal Server Error", "No cluster leader"),
         status("500 Internal Server Error", "No cluster leader"),
@@ -220,12 +222,12 @@ async fn after_an_error_it_waits_and_goes_on_until_the_program_fails() {
     let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); trying \
                  again in 1s\n";
     let failure = "Error executing handler: exit status: 1\n";
-    finished.is(1, "", &[retry, retry, failure].concat());
+    finished.assert_output(1, "", &[retry, retry, failure].concat());
 }
 
 #[tokio::test]
-async fn without_a_shell_words_are_arguments() {
-    let script = Script::start(vec![indexed(10, "{}")]).await;
+async fn without_a_shell_arguments_are_passed_verbatim() {
+    let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);
     let watch = ["watch", &address, "-type=services", "-shell=false"];
     let program = [
@@ -237,8 +239,8 @@ async fn without_a_shell_words_are_arguments() {
         "$HOME",
     ];
     let finished = herald(&[&watch[..], &program].concat()).await;
-    finished.is(1, "a b|$HOME|", "Error executing handler: exit status: 3\n");
-    let script = Script::start(vec![indexed(10, "{}")]).await;
+    finished.assert_output(1, "a b|$HOME|", "Error executing handler: exit status: 3\n");
+    let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);
     let watch = [
         "watch",
@@ -248,15 +250,15 @@ async fn without_a_shell_words_are_arguments() {
         "/nowhere/x",
     ];
     let text = "Error executing handler \"/nowhere/x\": No such file or directory (os error 2)\n";
-    herald(&watch).await.is(1, "", text);
+    herald(&watch).await.assert_output(1, "", text);
 }
 
 #[tokio::test]
-async fn an_agent_that_cannot_be_asked_at_first_is_an_error() {
+async fn initial_connection_failure_is_an_error() {
     let text = "Error querying agent: Get \"http://127.0.0.1:9/v1/catalog/nodes\": dial tcp \
                 127.0.0.1:9: connect: connection refused\n";
     let arguments = ["watch", "-http-addr=127.0.0.1:9", "-type=nodes", "true"];
-    herald(&arguments).await.is(1, "", text);
+    herald(&arguments).await.assert_output(1, "", text);
     let finished = herald(&["watch", "-type=key"]).await;
-    finished.is(1, "", "-type=key needs -key\n");
+    finished.assert_output(1, "", "-type=key needs -key\n");
 }

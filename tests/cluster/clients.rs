@@ -7,7 +7,7 @@ use serde_json::json;
 
 use herald_base::clock;
 
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 use crate::support::network::Network;
 
@@ -16,18 +16,18 @@ const SERVICE: &str = "/v1/agent/service/register";
 /// Registers `web` with a check at the agent.
 async fn register_web(agent: &Server) {
     let web = json!({"Name": "web", "Port": 80, "Check": {"TTL": "1h"}});
-    within(async || agent.put(SERVICE, &web).await.is_ok()).await;
+    wait_until(async || agent.put(SERVICE, &web).await.is_ok()).await;
 }
 
 /// Waits until these agents resolve `web` to exactly these addresses.
-async fn answer(agents: &[&Server], expected: &[Ipv4Addr]) {
+async fn wait_for_web(agents: &[&Server], expected: &[Ipv4Addr]) {
     let mut expected: Vec<_> = expected.iter().map(ToString::to_string).collect();
     expected.sort();
     for agent in agents {
-        within(async || {
-            let mut have = agent.try_addresses("web").await.unwrap_or_default();
-            have.sort();
-            have == expected
+        wait_until(async || {
+            let mut actual = agent.try_addresses("web").await.unwrap_or_default();
+            actual.sort();
+            actual == expected
         })
         .await;
     }
@@ -42,79 +42,80 @@ async fn check(agent: &Server) -> Option<(String, String)> {
 }
 
 #[tokio::test]
-async fn clients_answer_what_servers_have_and_go_on_without_them() {
+async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut cluster = TestCluster::start(3).await;
-    let load = Load::begin(&cluster).await;
+    let load = Load::start(&cluster).await;
     let (mut one, two) = (cluster.client("c1", 11), cluster.client("c2", 12));
     // A service registered at a client resolves everywhere.
     register_web(&one).await;
     register_web(&two).await;
     let pass = "/v1/agent/check/pass/service:web";
-    within(async || two.put(pass, &json!({})).await.is_ok()).await;
+    wait_until(async || two.put(pass, &json!({})).await.is_ok()).await;
     let warn = "/v1/agent/check/warn/service:web?note=slow";
-    within(async || one.put(warn, &json!({})).await.is_ok()).await;
-    within(async || two.voters().await.len() == 3).await;
+    wait_until(async || one.put(warn, &json!({})).await.is_ok()).await;
+    wait_until(async || two.voters().await.len() == 3).await;
     // For data that only servers have, the client names a server to query.
     let digest = two.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
     assert!(text.contains("ask a server, such as s1 (127."), "{text}");
     let both = [one.ip, two.ip];
-    cluster.all_answer("web", &both).await;
-    answer(&[&one, &two], &both).await;
+    cluster.wait_for_addresses("web", &both).await;
+    wait_for_web(&[&one, &two], &both).await;
     // An instance whose agent dies leaves all answers. Check results are persisted within a second.
-    let kept = one.directory.0.join("data/local/checks");
-    within(async || std::fs::read_to_string(&kept).is_ok_and(|it| it.contains("slow"))).await;
+    let checks_file = one.directory.0.join("data/local/checks");
+    wait_until(async || std::fs::read_to_string(&checks_file).is_ok_and(|it| it.contains("slow")))
+        .await;
     one.kill();
-    cluster.all_answer("web", &[two.ip]).await;
-    answer(&[&two], &[two.ip]).await;
+    cluster.wait_for_addresses("web", &[two.ip]).await;
+    wait_for_web(&[&two], &[two.ip]).await;
     // So far the node may only be marked unreachable, and its failure would then be recorded after
     // its return.
-    within(async || {
+    wait_until(async || {
         let critical = two.get("/v1/health/state/critical").await;
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
     })
     .await;
     // The agent returns with its services and their check results.
     one.start();
-    cluster.all_answer("web", &both).await;
-    answer(&[&one, &two], &both).await;
+    cluster.wait_for_addresses("web", &both).await;
+    wait_for_web(&[&one, &two], &both).await;
     let known = Some(("warning".to_owned(), "slow".to_owned()));
     assert_eq!(check(&one).await, known);
     // Without any server, the clients answer from their cache and mark the answers as stale.
     cluster.servers.iter_mut().for_each(Server::kill);
     for client in [&one, &two] {
-        within(async || {
+        wait_until(async || {
             assert_eq!(client.addresses("web").await.len(), 2, "{}", client.name);
             client.extended_errors("web").await == [3]
         })
         .await;
     }
     cluster.servers.iter_mut().for_each(Server::start);
-    cluster.elects().await;
+    cluster.wait_for_leader().await;
     let web = Ipv4Addr::new(10, 0, 0, 1);
-    within(async || cluster.servers[0].register("web", web).await.is_ok()).await;
+    wait_until(async || cluster.servers[0].register("web", web).await.is_ok()).await;
     let all = [one.ip, two.ip, web];
-    cluster.all_answer("web", &all).await;
-    answer(&[&one, &two], &all).await;
+    cluster.wait_for_addresses("web", &all).await;
+    wait_for_web(&[&one, &two], &all).await;
     for client in [&one, &two] {
-        within(async || client.extended_errors("web").await.is_empty()).await;
+        wait_until(async || client.extended_errors("web").await.is_empty()).await;
     }
-    load.goes_on_at(&[0, 1, 2]).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
     load.finish(&cluster).await;
 }
 
 #[tokio::test]
-async fn with_allow_stale_off_a_follower_asks_the_leader() {
+async fn with_allow_stale_off_a_follower_queries_the_leader() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let off = "-hcl=dns_config { allow_stale = false }";
         cluster.add(number, &["-bootstrap-expect=3", off]);
     }
-    let leader = cluster.elects().await;
+    let leader = cluster.wait_for_leader().await;
     for number in 0..20 {
         let (name, ip) = (format!("web{number}"), Ipv4Addr::new(10, 0, 0, number));
         let leader = &cluster.servers[leader];
-        within(async || leader.register(&name, ip).await.is_ok()).await;
+        wait_until(async || leader.register(&name, ip).await.is_ok()).await;
         for server in cluster.running() {
             // The write is visible immediately on every server.
             assert_eq!(server.addresses(&name).await, [ip.to_string()], "{name}");
@@ -122,30 +123,30 @@ async fn with_allow_stale_off_a_follower_asks_the_leader() {
         }
     }
     let left = (leader + 1) % 3;
-    for place in (0..3).filter(|place| *place != left) {
-        cluster.servers[place].kill();
+    for index in (0..3).filter(|index| *index != left) {
+        cluster.servers[index].kill();
     }
     let alone = &cluster.servers[left];
-    within(async || alone.extended_errors("web0").await == [22]).await;
+    wait_until(async || alone.extended_errors("web0").await == [22]).await;
     assert!(alone.addresses("web0").await.is_empty());
 }
 
 #[tokio::test]
 async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_lost_the_leader() {
-    an_idle_client_notices_a_death(false).await;
+    idle_client_notices_a_server_failure(false).await;
 }
 
 #[tokio::test]
 async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_died() {
-    an_idle_client_notices_a_death(true).await;
+    idle_client_notices_a_server_failure(true).await;
 }
 
 /// Kills one of two servers, and so their quorum, while a client agent is idle.
-async fn an_idle_client_notices_a_death(of_its_own_server: bool) {
+async fn idle_client_notices_a_server_failure(of_its_own_server: bool) {
     let mut cluster = TestCluster::start(2).await;
-    cluster.all_have_voters(&["s1", "s2"]).await;
+    cluster.wait_for_voters(&["s1", "s2"]).await;
     let client = cluster.client("c1", 11);
-    within(async || {
+    wait_until(async || {
         client
             .try_addresses("consul")
             .await
@@ -153,33 +154,33 @@ async fn an_idle_client_notices_a_death(of_its_own_server: bool) {
     })
     .await;
     // The client sends all its calls to one server.
-    let before = calls(&cluster.servers[0]).await;
+    let before = rpc_call_count(&cluster.servers[0]).await;
     for _ in 0..20 {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
-    let uses_first = calls(&cluster.servers[0]).await >= before + 20;
+    let uses_first = rpc_call_count(&cluster.servers[0]).await >= before + 20;
     let victim = usize::from(uses_first != of_its_own_server);
 
-    until_no_calls(&cluster, Duration::from_secs(6)).await;
+    wait_until_idle(&cluster, Duration::from_secs(6)).await;
     assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
     cluster.servers[victim].kill();
-    within(async || client.extended_errors("consul").await == [3]).await;
+    wait_until(async || client.extended_errors("consul").await == [3]).await;
     cluster.servers[victim].start();
-    cluster.elects().await;
-    within(async || client.extended_errors("consul").await.is_empty()).await;
+    cluster.wait_for_leader().await;
+    wait_until(async || client.extended_errors("consul").await.is_empty()).await;
 }
 
-async fn calls(server: &Server) -> u64 {
-    server.figure("herald_rpc_calls_total").await.unwrap()
+async fn rpc_call_count(server: &Server) -> u64 {
+    server.metric("herald_rpc_calls_total").await.unwrap()
 }
 
 /// Waits until no server has answered a call for `time`.
-async fn until_no_calls(cluster: &TestCluster, time: Duration) {
+async fn wait_until_idle(cluster: &TestCluster, time: Duration) {
     let (mut total, mut since) = (0, clock::now());
-    within(async || {
+    wait_until(async || {
         let before = std::mem::take(&mut total);
         for server in cluster.running() {
-            total += calls(server).await;
+            total += rpc_call_count(server).await;
         }
         if total != before {
             since = clock::now();
@@ -191,25 +192,25 @@ async fn until_no_calls(cluster: &TestCluster, time: Duration) {
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn a_client_leaves_a_server_that_has_lost_the_others() {
+async fn client_switches_away_from_a_partitioned_server() {
     let network = Network::new("leaderless", 4);
     let cluster = network.cluster_of(3).await;
     let client = network.client(4);
     let servers: Vec<_> = cluster.running().map(|server| server.ip).collect();
     // The client uses one of the three, so partition each in turn.
-    for place in 0..3 {
-        let other = &cluster.servers[(place + 1) % 3];
+    for index in 0..3 {
+        let other = &cluster.servers[(index + 1) % 3];
         let [old, new] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
-        within(async || other.register("web", old).await.is_ok()).await;
-        cluster.all_answer("web", &[old]).await;
-        answer(&[&client], &[old]).await;
-        network.cut_from_raft(place, &servers);
-        within(async || other.register("web", new).await.is_ok()).await;
-        let begin = clock::now();
-        answer(&[&client], &[new]).await;
+        wait_until(async || other.register("web", old).await.is_ok()).await;
+        cluster.wait_for_addresses("web", &[old]).await;
+        wait_for_web(&[&client], &[old]).await;
+        network.partition_raft(index, &servers);
+        wait_until(async || other.register("web", new).await.is_ok()).await;
+        let started = clock::now();
+        wait_for_web(&[&client], &[new]).await;
         // A blocking query on the old server would last a minute.
-        assert!(begin.elapsed().as_secs() < 30, "{:?}", begin.elapsed());
-        network.heal(place);
-        cluster.all_answer("web", &[new]).await;
+        assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
+        network.heal(index);
+        cluster.wait_for_addresses("web", &[new]).await;
     }
 }

@@ -6,20 +6,20 @@ use serde_json::{Value, json};
 
 use herald_base::clock;
 
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 
 /// The library that fakes a program's wall clock.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// Offsets a server's clock by this many seconds. The server may be running.
-fn put_off(server: &Server, seconds: &str) {
+fn set_clock_offset(server: &Server, seconds: &str) {
     let written = server.directory.write("clock.new", seconds);
     std::fs::rename(written, server.directory.0.join("clock")).unwrap();
 }
 
 /// Returns the offset of a server's clock, in hours.
-async fn hours_off(server: &Server) -> i64 {
+async fn clock_offset_hours(server: &Server) -> i64 {
     let host = server.get("/v1/agent/host").await.unwrap();
     let time = host["CollectionTime"]
         .as_u64()
@@ -31,13 +31,13 @@ async fn hours_off(server: &Server) -> i64 {
 
 #[tokio::test]
 #[ignore = "needs libfaketime"]
-async fn wall_clocks_that_jump_change_nothing() {
+async fn wall_clock_jumps_have_no_effect() {
     assert!(Path::new(LIBRARY).exists(), "apt-get install faketime");
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);
-        put_off(&server, "+0");
+        set_clock_offset(&server, "+0");
         let clock = server.directory.0.join("clock").display().to_string();
         let variables = [
             ("LD_PRELOAD", LIBRARY),
@@ -48,11 +48,11 @@ async fn wall_clocks_that_jump_change_nothing() {
             ("NO_FAKE_STAT", "1"),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        server.variables = variables.into();
+        server.env = variables.into();
         server.start();
         cluster.servers.push(server);
     }
-    let leader = cluster.elects().await;
+    let leader = cluster.wait_for_leader().await;
     // Each check is passed once and not renewed, so a jump of a day must not expire it.
     for server in &cluster.servers {
         let name = format!("ttl-{}", server.name);
@@ -63,25 +63,25 @@ async fn wall_clocks_that_jump_change_nothing() {
             .unwrap();
         let pass = format!("/v1/agent/check/pass/service:{name}");
         server.put(&pass, &Value::Null).await.unwrap();
-        cluster.all_answer(&name, &[server.ip]).await;
+        cluster.wait_for_addresses(&name, &[server.ip]).await;
     }
-    let load = Load::begin(&cluster).await;
-    let term = cluster.servers[leader].figure("herald_raft_term").await;
-    for place in [leader, (leader + 1) % 3] {
-        let server = &cluster.servers[place];
+    let load = Load::start(&cluster).await;
+    let term = cluster.servers[leader].metric("herald_raft_term").await;
+    for index in [leader, (leader + 1) % 3] {
+        let server = &cluster.servers[index];
         for (jump, hours) in [("+86400", 24), ("-86400", -24), ("+0", 0)] {
-            put_off(server, jump);
-            within(async || hours_off(server).await == hours).await;
-            load.goes_on_at(&[0, 1, 2]).await;
+            set_clock_offset(server, jump);
+            wait_until(async || clock_offset_hours(server).await == hours).await;
+            load.wait_for_progress(&[0, 1, 2]).await;
             for server in &cluster.servers {
                 cluster
-                    .all_answer(&format!("ttl-{}", server.name), &[server.ip])
+                    .wait_for_addresses(&format!("ttl-{}", server.name), &[server.ip])
                     .await;
             }
         }
     }
     // A slow machine may cause an election, but not one per jump.
-    let now = cluster.servers[leader].figure("herald_raft_term").await;
+    let now = cluster.servers[leader].metric("herald_raft_term").await;
     assert!(now <= term.map(|term| term + 2), "{now:?} after {term:?}");
     load.finish(&cluster).await;
 }

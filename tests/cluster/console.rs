@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::cli::herald;
 use crate::http::console::{column, instance};
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 
 async fn history(agent: &Server, query: &str) -> Value {
     let path = format!("/v1/internal/ui/history?stale&{query}");
@@ -17,10 +17,10 @@ async fn status(agent: &Server) -> (i32, String) {
 }
 
 #[tokio::test]
-async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
+async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
-    let first = cluster.elects().await;
+    let first = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(first + 1) % 3];
     for (status, output) in [("passing", ""), ("critical", "refused")] {
         let registration = instance("web", "a", status, output);
@@ -29,20 +29,20 @@ async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
             .await
             .unwrap();
     }
-    within(async || history(follower, "service=web").await[1].is_object()).await;
+    wait_until(async || history(follower, "service=web").await[1].is_object()).await;
     let before = history(follower, "service=web").await;
     assert_eq!(column(&before, "To"), ["critical", "10.0.0.1:80"]);
 
     cluster.servers[first].kill();
-    let second = cluster.elects().await;
-    let names = [first, second].map(|place| cluster.servers[place].name.clone());
-    within(async || history(&client, "kind=leadership").await[0]["To"] == names[1]).await;
+    let second = cluster.wait_for_leader().await;
+    let names = [first, second].map(|index| cluster.servers[index].name.clone());
+    wait_until(async || history(&client, "kind=leadership").await[0]["To"] == names[1]).await;
     let failure = format!("kind=membership&node={}", names[0]);
-    within(async || history(&client, &failure).await[0]["To"] == "failed").await;
+    wait_until(async || history(&client, &failure).await[0]["To"] == "failed").await;
     cluster.servers[first].start();
-    cluster.same_catalogs().await;
+    cluster.wait_for_same_catalog().await;
     for agent in cluster.servers.iter().chain([&client]) {
-        within(async || history(agent, "service=web").await == before).await;
+        wait_until(async || history(agent, "service=web").await == before).await;
         let leaders = column(&history(agent, "kind=leadership").await, "To");
         assert!(
             names
@@ -50,7 +50,7 @@ async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
                 .all(|name| leaders.contains(&name.as_str().into()))
         );
         // A client agent has to fetch the time from a server.
-        within(async || {
+        wait_until(async || {
             let explained = agent.get("/v1/dns/explain?name=web.service.consul").await;
             let check = &explained.unwrap()["Instances"]["List"][0]["Check"];
             check["Output"] == "refused" && check["Since"] == before[0]["Time"]
@@ -60,22 +60,22 @@ async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
 }
 
 #[tokio::test]
-async fn status_tells_the_quorum_and_needs_no_leader() {
+async fn status_reports_the_quorum_and_works_without_a_leader() {
     let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
-    within(async || {
+    wait_until(async || {
         status(&client)
             .await
             .1
             .contains("3 of 3 alive, quorum is 2")
     })
     .await;
-    within(async || status(&client).await.1.contains("Nodes:      4 of 4 up")).await;
-    for place in [1, 2] {
-        cluster.servers[place].kill();
+    wait_until(async || status(&client).await.1.contains("Nodes:      4 of 4 up")).await;
+    for index in [1, 2] {
+        cluster.servers[index].kill();
     }
     for agent in [&cluster.servers[0], &client] {
-        within(async || {
+        wait_until(async || {
             let (code, text) = status(agent).await;
             let quorum = "1 of 3 alive, quorum is 2, no leader; not alive: s2, s3";
             code == 3
@@ -102,7 +102,7 @@ async fn status_counts_the_servers_before_the_bootstrap() {
     cluster.add(1, &["-bootstrap-expect=3"]);
     let client = cluster.client("c", 9);
     for agent in [&cluster.servers[0], &client] {
-        within(async || agent.get("/v1/status/peers").await.is_ok()).await;
+        wait_until(async || agent.get("/v1/status/peers").await.is_ok()).await;
         let expected = "No cluster yet: waiting for 3 servers, 1 here\n";
         assert_eq!(status(agent).await, (3, expected.to_owned()));
     }

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::json;
 
 use crate::cli::herald;
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 use crate::support::network::run;
 
@@ -19,7 +19,7 @@ struct Disk(PathBuf);
 
 impl Disk {
     /// Mounts a tmpfs for a server that has not started yet.
-    fn under(server: &Server) -> Self {
+    fn mount_for(server: &Server) -> Self {
         let path = server.directory.0.join("data");
         fs::create_dir(&path).unwrap();
         let mounted = run(&[
@@ -47,7 +47,7 @@ impl Disk {
         }
     }
 
-    fn make_room(&self) {
+    fn free_space(&self) {
         fs::remove_file(self.ballast()).unwrap();
     }
 }
@@ -64,7 +64,7 @@ fn text(path: &Path) -> &str {
 }
 
 /// Registers a large service, so that the logs grow.
-async fn register_much(server: &Server, name: &str) {
+async fn register_large(server: &Server, name: &str) {
     let pairs = (0..60).map(|number| (format!("key{number}"), json!("x".repeat(500))));
     let meta: serde_json::Map<_, _> = pairs.collect();
     let body = json!({"Node": name, "Address": "10.0.0.1",
@@ -82,70 +82,70 @@ fn is_full(server: &Server) -> bool {
 
 /// Which server runs out of disk space, and what happens to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Full {
+enum Victim {
     Leader,
     Follower,
     /// A follower that is killed while its disk is full.
-    Killed,
+    KilledFollower,
 }
 
 /// Runs three servers on small disks, and fills the disk of one.
-async fn a_disk_fills_up(who: Full) {
+async fn run_full_disk_scenario(victim: Victim) {
     let mut cluster = TestCluster::empty();
     let mut disks = Vec::new();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);
-        disks.push(Disk::under(&server));
+        disks.push(Disk::mount_for(&server));
         server.start();
         cluster.servers.push(server);
     }
-    let leader = cluster.elects().await;
-    let load = Load::begin(&cluster).await;
-    load.goes_on_at(&[0, 1, 2]).await;
-    let full = match who {
-        Full::Leader => leader,
-        Full::Follower | Full::Killed => (leader + 1) % 3,
+    let leader = cluster.wait_for_leader().await;
+    let load = Load::start(&cluster).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    let full = match victim {
+        Victim::Leader => leader,
+        Victim::Follower | Victim::KilledFollower => (leader + 1) % 3,
     };
-    let others: Vec<_> = (0..3).filter(|place| *place != full).collect();
+    let others: Vec<_> = (0..3).filter(|target| *target != full).collect();
     disks[full].fill();
     let mut number = 0;
-    within(async || {
+    wait_until(async || {
         number += 1;
-        register_much(&cluster.servers[others[0]], &format!("much{number}")).await;
+        register_large(&cluster.servers[others[0]], &format!("much{number}")).await;
         is_full(&cluster.servers[full])
     })
     .await;
     // Another server leads, and those with free space keep storing writes. The full one answers
     // from memory.
-    load.goes_on_at(&others).await;
+    load.wait_for_progress(&others).await;
     let address = format!("{}:8300", cluster.servers[full].ip);
-    within(async || {
+    wait_until(async || {
         let leader = cluster.servers[others[0]].leader().await;
         !leader.is_empty() && leader != address
     })
     .await;
     // The full server reports the problem immediately, and marks its answers as stale.
     let server = &cluster.servers[full];
-    within(async || server.extended_errors("steady").await == [3]).await;
-    let refused = server.register("refused", [10, 0, 0, 1].into()).await;
-    let text = refused.unwrap_err().to_string();
+    wait_until(async || server.extended_errors("steady").await == [3]).await;
+    let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
+    let text = rejected.unwrap_err().to_string();
     assert!(text.contains("no room for writes on the disk"), "{text}");
     let server = &mut cluster.servers[full];
-    if who == Full::Killed {
+    if victim == Victim::KilledFollower {
         server.kill();
     }
-    disks[full].make_room();
-    if who == Full::Killed {
+    disks[full].free_space();
+    if victim == Victim::KilledFollower {
         server.start();
     }
-    cluster.elects().await;
-    load.goes_on_at(&[0, 1, 2]).await;
-    cluster.all_have_voters(&["s1", "s2", "s3"]).await;
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     load.finish(&cluster).await;
-    if who != Full::Killed {
+    if victim != Victim::KilledFollower {
         // The server checks for free space once a second.
-        within(async || {
+        wait_until(async || {
             cluster.servers[full]
                 .log()
                 .contains("disk space is available again")
@@ -158,65 +158,66 @@ async fn a_disk_fills_up(who: Full) {
 
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
-async fn a_follower_with_a_full_disk_answers_from_memory_and_comes_back() {
-    a_disk_fills_up(Full::Follower).await;
+async fn follower_with_a_full_disk_answers_from_memory_and_recovers() {
+    run_full_disk_scenario(Victim::Follower).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
-async fn a_follower_that_is_killed_while_its_disk_is_full_comes_back() {
-    a_disk_fills_up(Full::Killed).await;
+async fn follower_killed_while_its_disk_is_full_recovers() {
+    run_full_disk_scenario(Victim::KilledFollower).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
-async fn a_leader_with_a_full_disk_leaves_the_lead_to_others_and_comes_back() {
-    a_disk_fills_up(Full::Leader).await;
+async fn leader_with_a_full_disk_steps_down_and_recovers() {
+    run_full_disk_scenario(Victim::Leader).await;
 }
 
 /// A command prefix that limits files to 4 MiB. As with a failing disk, freeing space does not
 /// help.
-const WITH_SHORT_FILES: [&str; 3] = [
+const FILE_SIZE_LIMIT_WRAPPER: [&str; 3] = [
     "sh",
     "-c",
     r#"trap "" XFSZ; ulimit -f 8192; exec "$0" "$@""#,
 ];
 
 #[tokio::test]
-async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
+async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);
         if number == 3 {
-            server.behind = WITH_SHORT_FILES.map(str::to_owned).into();
+            server.wrapper = FILE_SIZE_LIMIT_WRAPPER.map(str::to_owned).into();
         }
         server.start();
         cluster.servers.push(server);
     }
-    cluster.elects().await;
-    let load = Load::begin(&cluster).await;
-    load.goes_on_at(&[0, 1, 2]).await;
+    cluster.wait_for_leader().await;
+    let load = Load::start(&cluster).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
     let mut number = 0;
-    within(async || {
+    wait_until(async || {
         number += 1;
-        register_much(&cluster.servers[0], &format!("much{number}")).await;
+        register_large(&cluster.servers[0], &format!("much{number}")).await;
         cluster.servers[2].log().contains("Raft has stopped: ")
     })
     .await;
-    load.goes_on_at(&[0, 1]).await;
+    load.wait_for_progress(&[0, 1]).await;
     // The server answers from memory, and marks its answers as stale.
     let server = &mut cluster.servers[2];
     assert!(server.log().contains("the log accepts no more writes: "));
-    within(async || server.extended_errors("steady").await == [3]).await;
-    assert_eq!(server.figure("herald_raft_stopped").await, Some(1));
-    let refused = server.register("refused", [10, 0, 0, 1].into()).await;
-    refused.unwrap_err();
-    let ask = async |command, ip| herald(&[command, &format!("-http-addr={ip}:8500")]).await;
+    wait_until(async || server.extended_errors("steady").await == [3]).await;
+    assert_eq!(server.metric("herald_raft_stopped").await, Some(1));
+    let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
+    rejected.unwrap_err();
+    let run_command =
+        async |command, ip| herald(&[command, &format!("-http-addr={ip}:8500")]).await;
     let (stopped, other) = (server.client, cluster.servers[0].client);
     for agent in [stopped, other] {
-        within(async || {
-            let status = ask("status", agent).await;
+        wait_until(async || {
+            let status = run_command("status", agent).await;
             status.code == 3 && status.out.starts_with("Raft has stopped on s3: ")
         })
         .await;
@@ -224,46 +225,52 @@ async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
     // `info` is the container's health check.
     assert_eq!(
         (
-            ask("info", stopped).await.code,
-            ask("info", other).await.code
+            run_command("info", stopped).await.code,
+            run_command("info", other).await.code
         ),
         (1, 0)
     );
     let server = &mut cluster.servers[2];
     server.kill();
-    server.behind.clear();
+    server.wrapper.clear();
     server.start();
-    cluster.elects().await;
-    load.goes_on_at(&[0, 1, 2]).await;
-    cluster.all_have_voters(&["s1", "s2", "s3"]).await;
-    within(async || ask("status", other).await.out.contains("3 of 3 alive")).await;
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    wait_until(async || {
+        run_command("status", other)
+            .await
+            .out
+            .contains("3 of 3 alive")
+    })
+    .await;
     load.finish(&cluster).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
-async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
+async fn single_server_rejects_writes_while_its_disk_is_full() {
     let mut cluster = TestCluster::empty();
     let mut server = cluster.prepare("s1", 1, &["-bootstrap"]);
-    let disk = Disk::under(&server);
+    let disk = Disk::mount_for(&server);
     server.start();
     cluster.servers.push(server);
-    cluster.elects().await;
+    cluster.wait_for_leader().await;
     let server = &cluster.servers[0];
-    let place = [10, 9, 9, 9].into();
-    within(async || server.register("before", place).await.is_ok()).await;
+    let target = [10, 9, 9, 9].into();
+    wait_until(async || server.register("before", target).await.is_ok()).await;
     disk.fill();
-    within(async || {
-        register_much(server, "much").await;
+    wait_until(async || {
+        register_large(server, "much").await;
         is_full(server)
     })
     .await;
-    let refused = server.register("refused", place).await.unwrap_err();
-    let text = refused.to_string();
+    let rejected = server.register("refused", target).await.unwrap_err();
+    let text = rejected.to_string();
     assert!(text.contains("no room for writes on the disk"), "{text}");
-    assert_eq!(server.addresses("before").await, [place.to_string()]);
-    disk.make_room();
-    within(async || server.register("after", place).await.is_ok()).await;
+    assert_eq!(server.addresses("before").await, [target.to_string()]);
+    disk.free_space();
+    wait_until(async || server.register("after", target).await.is_ok()).await;
     // Acknowledged writes survive a restart, with their indexes. The digest cannot show that, since
     // each election changes it.
     let entries = async |server: &Server| {
@@ -278,61 +285,61 @@ async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
     let server = &mut cluster.servers[0];
     server.kill();
     server.start();
-    within(async || entries(server).await.is_some()).await;
+    wait_until(async || entries(server).await.is_some()).await;
     assert_eq!(entries(server).await, Some(acknowledged));
     drop(disk);
 }
 
 /// Restarts a server whose disk was tampered with. It either recovers by itself, or fails to start
 /// and recovers after the repair that it names. Returns whether it recovered by itself.
-async fn comes_back(cluster: &mut TestCluster, place: usize) -> bool {
-    let server = &mut cluster.servers[place];
+async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
+    let server = &mut cluster.servers[target];
     // `Server::leader` panics if the server has exited, which it may do at any moment here.
     let (before, http) = (server.log().len(), server.http());
     server.start();
-    let mut refused = false;
-    within(async || {
-        refused = server.has_ended();
+    let mut rejected = false;
+    wait_until(async || {
+        rejected = server.has_exited();
         let leader = http.get::<String>("/v1/status/leader");
-        refused || leader.await.is_ok_and(|address| !address.is_empty())
+        rejected || leader.await.is_ok_and(|address| !address.is_empty())
     })
     .await;
-    if refused {
-        let said = server.log().split_off(before);
+    if rejected {
+        let output = server.log().split_off(before);
         let raft = server.directory.0.join("data/raft");
         let repair = format!("move {}", raft.display());
-        let named = said
+        let named = output
             .replace("move the directory ", "move ")
             .contains(&repair);
-        assert!(named && said.contains("start again"), "{said}");
+        assert!(named && output.contains("start again"), "{output}");
         fs::rename(&raft, server.directory.0.join(format!("moved-{before}"))).unwrap();
         server.start();
     }
-    cluster.elects().await;
-    !refused
+    cluster.wait_for_leader().await;
+    !rejected
 }
 
 /// Flips a bit in each occurrence of `text` in a file.
 fn flip(path: &Path, text: &str) {
-    let mut octets = fs::read(path).unwrap();
-    let windows = octets.windows(text.len()).enumerate();
-    let places = windows.filter(|(_, octets)| *octets == text.as_bytes());
-    let places: Vec<_> = places.map(|(place, _)| place).collect();
-    assert!(!places.is_empty(), "{text} is not in {}", path.display());
-    for place in places {
-        octets[place] ^= 4;
+    let mut bytes = fs::read(path).unwrap();
+    let windows = bytes.windows(text.len()).enumerate();
+    let positions = windows.filter(|(_, bytes)| *bytes == text.as_bytes());
+    let positions: Vec<_> = positions.map(|(target, _)| target).collect();
+    assert!(!positions.is_empty(), "{text} is not in {}", path.display());
+    for target in positions {
+        bytes[target] ^= 4;
     }
-    fs::write(path, octets).unwrap();
+    fs::write(path, bytes).unwrap();
 }
 
 /// Removes this many bytes from the end of a file.
-fn cut(path: &Path, octets: u64) {
+fn truncate(path: &Path, bytes: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let length = file.metadata().unwrap().len();
-    file.set_len(length - octets).unwrap();
+    file.set_len(length - bytes).unwrap();
 }
 
-async fn three_that_make_snapshots(threshold: u32) -> TestCluster {
+async fn cluster_with_snapshot_threshold(threshold: u32) -> TestCluster {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let threshold = format!("-hcl=raft_snapshot_threshold = {threshold}");
@@ -343,78 +350,81 @@ async fn three_that_make_snapshots(threshold: u32) -> TestCluster {
         ];
         cluster.add(number, &flags);
     }
-    cluster.elects().await;
+    cluster.wait_for_leader().await;
     cluster
 }
 
 #[tokio::test]
-async fn a_log_with_a_flipped_bit_or_without_its_end_is_refused_or_recovered() {
+async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
     let mut cluster = TestCluster::start(3).await;
-    let load = Load::begin(&cluster).await;
+    let load = Load::start(&cluster).await;
     for damage in ["flipped", "cut"] {
-        load.goes_on_at(&[0, 1, 2]).await;
-        let leader = cluster.elects().await;
-        let place = (leader + 1) % 3;
-        cluster.servers[place].kill();
-        let log = cluster.servers[place]
+        load.wait_for_progress(&[0, 1, 2]).await;
+        let leader = cluster.wait_for_leader().await;
+        let target = (leader + 1) % 3;
+        cluster.servers[target].kill();
+        let log = cluster.servers[target]
             .directory
             .0
             .join("data/raft/log.redb");
         match damage {
             "flipped" => flip(&log, "node-steady"),
-            _ => cut(&log, 4_096 + 100),
+            _ => truncate(&log, 4_096 + 100),
         }
-        let itself = comes_back(&mut cluster, place).await;
-        assert!(damage != "flipped" || !itself, "a flipped bit is noticed");
+        let recovered = restart_and_repair(&mut cluster, target).await;
+        assert!(
+            damage != "flipped" || !recovered,
+            "a flipped bit is noticed"
+        );
     }
-    load.goes_on_at(&[0, 1, 2]).await;
-    cluster.all_have_voters(&["s1", "s2", "s3"]).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     load.finish(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_half_written_snapshot_is_passed_over_or_refused() {
-    let mut cluster = three_that_make_snapshots(50).await;
-    let load = Load::begin(&cluster).await;
-    let leader = cluster.elects().await;
-    let place = (leader + 1) % 3;
-    within(async || newest_snapshot(&cluster.servers[place]).is_some()).await;
-    cluster.servers[place].kill();
-    let directory = cluster.servers[place]
+async fn half_written_snapshot_is_skipped_or_rejected() {
+    let mut cluster = cluster_with_snapshot_threshold(50).await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.wait_for_leader().await;
+    let target = (leader + 1) % 3;
+    wait_until(async || newest_snapshot(&cluster.servers[target]).is_some()).await;
+    cluster.servers[target].kill();
+    let directory = cluster.servers[target]
         .directory
         .0
         .join("data/raft/snapshots");
     let unfinished = directory.join("7.partial");
     fs::write(&unfinished, "hrldsnap and no more").unwrap();
     assert!(
-        comes_back(&mut cluster, place).await,
+        restart_and_repair(&mut cluster, target).await,
         "a partial snapshot is ignored"
     );
     assert!(!unfinished.exists());
-    load.goes_on_at(&[0, 1, 2]).await;
-    cluster.servers[place].kill();
-    let newest = newest_snapshot(&cluster.servers[place]).unwrap();
+    load.wait_for_progress(&[0, 1, 2]).await;
+    cluster.servers[target].kill();
+    let newest = newest_snapshot(&cluster.servers[target]).unwrap();
     let mut files = fs::read_dir(&directory)
         .unwrap()
         .map(|file| file.unwrap().path());
     let is_newest = |path: &PathBuf| text(path).ends_with(&format!("-{newest}.snapshot"));
-    cut(&files.find(is_newest).unwrap(), 100);
-    comes_back(&mut cluster, place).await;
-    load.goes_on_at(&[0, 1, 2]).await;
+    truncate(&files.find(is_newest).unwrap(), 100);
+    restart_and_repair(&mut cluster, target).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
     load.finish(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_snapshot_that_finds_no_free_descriptor_is_retried() {
-    let cluster = three_that_make_snapshots(50).await;
-    let leader = cluster.elects().await;
+async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
+    let cluster = cluster_with_snapshot_threshold(50).await;
+    let leader = cluster.wait_for_leader().await;
     let (leader, follower) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
-    let write_until = async |holds: &dyn Fn() -> bool| {
-        within(async || {
+    let write_until = async |condition: &dyn Fn() -> bool| {
+        wait_until(async || {
             for _ in 0..10 {
                 drop(leader.put("/v1/kv/k", &json!(rand::random::<u64>())).await);
             }
-            holds()
+            condition()
         })
         .await;
     };
@@ -432,11 +442,11 @@ async fn a_snapshot_that_finds_no_free_descriptor_is_retried() {
     assert!(!follower.log().contains("Raft has stopped"));
     let before = newest_snapshot(follower);
     write_until(&|| newest_snapshot(follower) > before).await;
-    assert!(follower.figure("herald_raft_snapshot_failures_total").await > Some(0));
+    assert!(follower.metric("herald_raft_snapshot_failures_total").await > Some(0));
 
     // Losing all snapshots does not stop the server either.
     let directory = follower.directory.0.join("data/raft/snapshots");
     fs::rename(&directory, directory.with_extension("lost")).unwrap();
     write_until(&|| newest_snapshot(follower).is_some()).await;
-    cluster.same_catalogs().await;
+    cluster.wait_for_same_catalog().await;
 }

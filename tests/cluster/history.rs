@@ -29,24 +29,29 @@ use herald_client::http::{HttpClient, RequestError};
 
 use super::locks::{self, Locks};
 use super::watchers::Watchers;
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::history::{
-    Counts, Ending, History, Keys, Operation, assert_linearizable, client,
+    History, Keys, Operation, OperationCounts, OperationOutcome, assert_linearizable, client,
 };
-use crate::support::network::{Cut, Network};
+use crate::support::network::{Network, Partition};
 
 /// Numbers of keys in use at a time, and of clients per key.
 const KEYS: usize = 4;
 const CLIENTS: usize = 4;
 /// Timeout of most requests: longer than a server holds a request while there is no leader.
-const PATIENT: Duration = Duration::from_secs(5);
+const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of the remaining requests, which may still be applied after the client gives up.
-const IMPATIENT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Executes an operation on the server at `ip`.
-async fn ask(ip: Ipv4Addr, limit: Duration, key: &str, operation: Operation) -> Ending {
+async fn execute(
+    ip: Ipv4Addr,
+    timeout: Duration,
+    key: &str,
+    operation: Operation,
+) -> OperationOutcome {
     let address = SocketAddr::from((ip, 8500)).to_string();
-    let http = HttpClient::new(address.parse().unwrap(), None, limit);
+    let http = HttpClient::new(address.parse().unwrap(), None, timeout);
     let changed = match operation {
         Operation::Register(port) => {
             let body = json!({"Node": key, "Address": "10.0.0.1",
@@ -61,25 +66,27 @@ async fn ask(ip: Ipv4Addr, limit: Duration, key: &str, operation: Operation) -> 
         Operation::ReadLeased => return read(&http, key, "").await,
     };
     match changed {
-        Ok(_) => Ending::Done,
-        Err(RequestError::Connect { .. }) => Ending::Nothing,
+        Ok(_) => OperationOutcome::Done,
+        Err(RequestError::Connect { .. }) => OperationOutcome::Rejected,
         Err(RequestError::Status { status, text }) => match (status.as_u16(), &*text) {
-            (500, "No cluster leader") | (429, _) => Ending::Nothing,
-            (500, text) if text.starts_with("write may have been stored") => Ending::Unknown,
+            (500, "No cluster leader") | (429, _) => OperationOutcome::Rejected,
+            (500, text) if text.starts_with("write may have been stored") => {
+                OperationOutcome::Unknown
+            }
             (status, text) => panic!("{operation:?} is answered with {status}: {text}"),
         },
-        Err(_) => Ending::Unknown,
+        Err(_) => OperationOutcome::Unknown,
     }
 }
 
-async fn read(http: &HttpClient, key: &str, how: &str) -> Ending {
-    let path = format!("/v1/catalog/service/{key}{how}");
+async fn read(http: &HttpClient, key: &str, mode: &str) -> OperationOutcome {
+    let path = format!("/v1/catalog/service/{key}{mode}");
     let instances: Vec<Value> = match http.get(&path).await {
         Ok(instances) => instances,
-        Err(_) => return Ending::Unknown,
+        Err(_) => return OperationOutcome::Unknown,
     };
     assert!(instances.len() <= 1, "{instances:?}");
-    Ending::Saw(instances.first().map(|instance| {
+    OperationOutcome::Saw(instances.first().map(|instance| {
         let port = instance["ServicePort"].as_u64().unwrap();
         u16::try_from(port).unwrap()
     }))
@@ -92,53 +99,57 @@ struct Faults {
 }
 
 impl Faults {
-    async fn pause(&mut self, milliseconds: std::ops::Range<u64>) {
-        let pause = self.random.random_range(milliseconds);
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+    async fn random_delay(&mut self, milliseconds: std::ops::Range<u64>) {
+        let delay = self.random.random_range(milliseconds);
+        tokio::time::sleep(Duration::from_millis(delay)).await;
     }
 
     /// Injects one fault into the leader or, without waiting for recovery from the last fault, into
     /// any server.
-    async fn next(&mut self, cluster: &mut TestCluster, network: Option<&Network>) {
-        let (whose, place) = if self.random.random_range(0..3) > 0 {
-            ("the leader", cluster.elects().await)
+    async fn inject_next(&mut self, cluster: &mut TestCluster, network: Option<&Network>) {
+        let (victim, index) = if self.random.random_range(0..3) > 0 {
+            ("the leader", cluster.wait_for_leader().await)
         } else {
             (
                 "a server",
                 self.random.random_range(0..cluster.servers.len()),
             )
         };
-        let server = &mut cluster.servers[place];
-        let partition = setting("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
+        let server = &mut cluster.servers[index];
+        let partition =
+            env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
         let is_due = partition.is_some() && self.counts.is_empty();
         let kind = if is_due {
             8
         } else {
             self.random.random_range(0..9)
         };
-        let what = match (kind, network) {
+        let fault = match (kind, network) {
             (7.., Some(network)) => {
-                network.cut(place, [Cut::Off, Cut::Deaf][self.random.random_range(0..2)]);
-                self.pause(partition.map_or(1_000..2_500, |it| it..it + 500))
+                network.partition(
+                    index,
+                    [Partition::Full, Partition::Inbound][self.random.random_range(0..2)],
+                );
+                self.random_delay(partition.map_or(1_000..2_500, |it| it..it + 500))
                     .await;
-                network.heal(place);
+                network.heal(index);
                 "cut off"
             }
             (0..2 | 7.., _) => {
                 server.kill();
-                self.pause(0..1_500).await;
+                self.random_delay(0..1_500).await;
                 server.start();
                 "killed"
             }
             (2..4, _) => {
                 server.signal(Signal::SIGSTOP);
-                self.pause(1_000..2_000).await;
+                self.random_delay(1_000..2_000).await;
                 server.signal(Signal::SIGCONT);
                 "stopped"
             }
             (4 | 5, _) => {
                 server.terminate().await;
-                self.pause(0..1_000).await;
+                self.random_delay(0..1_000).await;
                 server.start();
                 "ended"
             }
@@ -148,7 +159,7 @@ impl Faults {
                 "killed with all others"
             }
         };
-        let name = match (what, whose) {
+        let name = match (fault, victim) {
             ("killed", "the leader") => "the leader killed",
             ("stopped", "the leader") => "the leader stopped",
             ("ended", "the leader") => "the leader ended",
@@ -160,12 +171,12 @@ impl Faults {
             _ => "all killed",
         };
         *self.counts.entry(name).or_default() += 1;
-        self.pause(100..1_000).await;
+        self.random_delay(100..1_000).await;
     }
 }
 
 /// Reads a number from an environment variable.
-fn setting(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().expect("it is a number"))
 }
@@ -182,18 +193,18 @@ async fn run(
     let running = Cell::new(true);
     let clients = (0..keys.len() * CLIENTS).map(|number| {
         let random = StdRng::seed_from_u64(seed.wrapping_add(1 + number as u64));
-        let carry_out = async |random: &mut StdRng, key: &str, operation| {
+        let run_operation = async |random: &mut StdRng, key: &str, operation| {
             let ip = ips[random.random_range(0..ips.len())];
-            let limit = match random.random_range(0..10) {
-                0 => IMPATIENT,
-                _ => PATIENT,
+            let timeout = match random.random_range(0..10) {
+                0 => SHORT_TIMEOUT,
+                _ => LONG_TIMEOUT,
             };
-            let pause = Duration::from_millis(random.random_range(0..50));
-            tokio::time::sleep(pause).await;
-            ask(ip, limit, key, operation).await
+            let delay = Duration::from_millis(random.random_range(0..50));
+            tokio::time::sleep(delay).await;
+            execute(ip, timeout, key, operation).await
         };
         let keys = &keys[number % keys.len()];
-        client(number, keys, random, || running.get(), carry_out)
+        client(number, keys, random, || running.get(), run_operation)
     });
     let contenders = (1..=CLIENTS as u64).map(|number| {
         let random = StdRng::seed_from_u64(seed.wrapping_sub(number));
@@ -203,21 +214,26 @@ async fn run(
         random: StdRng::seed_from_u64(seed),
         counts: BTreeMap::new(),
     };
-    let disturb = async {
+    let inject_faults = async {
         let until = clock::now() + length;
         while clock::now() < until {
-            faults.next(cluster, network).await;
+            faults.inject_next(cluster, network).await;
         }
         // Let the operations in flight complete on a healthy cluster.
-        cluster.elects().await;
+        cluster.wait_for_leader().await;
         // On a busy machine, the faults can leave too little time for two clients to contend.
-        within(async || locks.has_seen_contention()).await;
+        wait_until(async || locks.has_seen_contention()).await;
         running.set(false);
     };
     let watchers = Watchers::default();
     let watch = Box::pin(watchers.run(&ips, || running.get()));
-    tokio::join!(disturb, join_all(clients), join_all(contenders), watch);
-    watchers.assert_none_slept();
+    tokio::join!(
+        inject_faults,
+        join_all(clients),
+        join_all(contenders),
+        watch
+    );
+    watchers.assert_no_missed_writes();
     faults
 }
 
@@ -225,42 +241,43 @@ async fn run(
 /// lost.
 async fn read_all(cluster: &TestCluster, keys: &[Keys]) {
     let all = keys.iter().flat_map(Keys::all);
-    for (place, (key, history)) in all.enumerate() {
-        let server = &cluster.servers[place % cluster.servers.len()];
-        within(async || {
-            let number = history.called(Operation::Read, usize::MAX);
-            let ending = ask(server.client, PATIENT, &key, Operation::Read).await;
-            history.ended(number, ending);
-            ending != Ending::Unknown
+    for (index, (key, history)) in all.enumerate() {
+        let server = &cluster.servers[index % cluster.servers.len()];
+        wait_until(async || {
+            let number = history.record_call(Operation::Read, usize::MAX);
+            let outcome = execute(server.client, LONG_TIMEOUT, &key, Operation::Read).await;
+            history.record_outcome(number, outcome);
+            outcome != OperationOutcome::Unknown
         })
         .await;
     }
 }
 
 #[tokio::test]
-async fn reads_and_changes_have_an_order_while_servers_are_killed_and_stopped() {
+async fn reads_and_changes_are_linearizable_under_crashes_and_freezes() {
     check_history(None).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn reads_and_changes_have_an_order_whatever_happens_to_servers() {
+async fn reads_and_changes_are_linearizable_under_partitions_too() {
     check_history(Some(Network::new("history", 3))).await;
 }
 
 /// Records a history under faults and checks it. With a `network`, the faults include partitions.
 async fn check_history(network: Option<Network>) {
-    let seed = setting("HERALD_HISTORY_SEED").unwrap_or_else(|| rand::random::<u32>().into());
-    let seconds = setting("HERALD_HISTORY_SECONDS").unwrap_or(12);
+    let seed = env_number("HERALD_HISTORY_SEED").unwrap_or_else(|| rand::random::<u32>().into());
+    let seconds = env_number("HERALD_HISTORY_SECONDS").unwrap_or(12);
     eprintln!("HERALD_HISTORY_SEED={seed} HERALD_HISTORY_SECONDS={seconds}");
     let mut cluster = TestCluster::empty();
     match &network {
-        Some(network) => cluster = network.cluster_with(3, &[locks::FLAG]).await,
-        None => (1..=3)
-            .for_each(|number| _ = cluster.add(number, &["-bootstrap-expect=3", locks::FLAG])),
+        Some(network) => cluster = network.cluster_with(3, &[locks::MIN_TTL_FLAG]).await,
+        None => (1..=3).for_each(|number| {
+            _ = cluster.add(number, &["-bootstrap-expect=3", locks::MIN_TTL_FLAG])
+        }),
     }
     let node = json!({"Node": locks::NODE, "Address": "10.0.0.1"});
-    within(async || {
+    wait_until(async || {
         cluster.servers[0]
             .put("/v1/catalog/register", &node)
             .await
@@ -281,30 +298,30 @@ async fn check_history(network: Option<Network>) {
     )
     .await;
     read_all(&cluster, &keys).await;
-    let counts: Counts = assert_linearizable(&keys);
+    let counts: OperationCounts = assert_linearizable(&keys);
     locks.assert_linearizable(&cluster.servers[0].http()).await;
     eprintln!("{counts:?}\n{:?}", faults.counts);
     for server in &cluster.servers {
         eprintln!("{}: {:?}", server.name, server.digest().await);
     }
-    cluster.same_catalogs().await;
+    cluster.wait_for_same_catalog().await;
     assert!(!faults.counts.is_empty());
     assert!(counts.changes > 0 && counts.reads > 0 && counts.leased > 0);
 }
 
 #[tokio::test]
-async fn a_read_that_may_be_stale_is_found_to_be() {
+async fn checker_detects_a_stale_read() {
     let mut cluster = TestCluster::start(3).await;
-    let leader = cluster.elects().await;
+    let leader = cluster.wait_for_leader().await;
     let alone = (leader + 1) % 3;
     let (key, consistent, stale) = ("key", History::default(), History::default());
     let record = async |server: &Server, operation| {
-        within(async || {
-            let numbers = [&consistent, &stale].map(|history| history.called(operation, 0));
-            let ending = ask(server.ip, PATIENT, key, operation).await;
-            consistent.ended(numbers[0], ending);
-            stale.ended(numbers[1], ending);
-            ending == Ending::Done
+        wait_until(async || {
+            let numbers = [&consistent, &stale].map(|history| history.record_call(operation, 0));
+            let outcome = execute(server.ip, LONG_TIMEOUT, key, operation).await;
+            consistent.record_outcome(numbers[0], outcome);
+            stale.record_outcome(numbers[1], outcome);
+            outcome == OperationOutcome::Done
         })
         .await;
     };
@@ -312,44 +329,44 @@ async fn a_read_that_may_be_stale_is_found_to_be() {
     // Appending the next entry makes each server persist that the previous one is committed.
     let later = cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST);
     later.await.unwrap();
-    cluster.same_catalogs().await;
+    cluster.wait_for_same_catalog().await;
     cluster.servers[alone].kill();
     record(&cluster.servers[leader], Operation::Register(2)).await;
     cluster
         .servers
         .iter_mut()
-        .filter(|it| it.runs())
+        .filter(|it| it.is_running())
         .for_each(Server::kill);
     cluster.servers[alone].start();
     let address = SocketAddr::from((cluster.servers[alone].ip, 8500)).to_string();
-    let http = HttpClient::new(address.parse().unwrap(), None, PATIENT);
-    let number = stale.called(Operation::Read, 1);
-    within(async || {
+    let http = HttpClient::new(address.parse().unwrap(), None, LONG_TIMEOUT);
+    let number = stale.record_call(Operation::Read, 1);
+    wait_until(async || {
         let seen = read(&http, key, "?stale").await;
-        if seen != Ending::Unknown {
-            stale.ended(number, seen);
+        if seen != OperationOutcome::Unknown {
+            stale.record_outcome(number, seen);
         }
-        seen != Ending::Unknown
+        seen != OperationOutcome::Unknown
     })
     .await;
-    let number = consistent.called(Operation::Read, 1);
-    consistent.ended(number, read(&http, key, "?consistent").await);
+    let number = consistent.record_call(Operation::Read, 1);
+    consistent.record_outcome(number, read(&http, key, "?consistent").await);
     consistent.check(true).unwrap();
     let violation = stale.check(true).unwrap_err().to_string();
     assert!(violation.contains("Saw(Some(1))"), "{violation}");
 }
 
 /// Builds a history from operations with their start and end times.
-fn history<const N: usize>(operations: [(Operation, Ending, u32, u32); N]) -> History {
+fn history<const N: usize>(operations: [(Operation, OperationOutcome, u32, u32); N]) -> History {
     let history = History::default();
     let mut numbers = [0; N];
     for instant in 0..20 {
-        for (place, (operation, ending, begin, end)) in operations.iter().enumerate() {
+        for (index, (operation, outcome, begin, end)) in operations.iter().enumerate() {
             if *begin == instant {
-                numbers[place] = history.called(*operation, place);
+                numbers[index] = history.record_call(*operation, index);
             }
             if *end == instant {
-                history.ended(numbers[place], *ending);
+                history.record_outcome(numbers[index], *outcome);
             }
         }
     }
@@ -357,8 +374,8 @@ fn history<const N: usize>(operations: [(Operation, Ending, u32, u32); N]) -> Hi
 }
 
 #[test]
-fn what_has_an_order_is_accepted() {
-    use {Ending::*, Operation::*};
+fn linearizable_histories_are_accepted() {
+    use {Operation::*, OperationOutcome::*};
     // The writes take effect in the reverse order of their start.
     let reversed = history([
         (Register(1), Done, 0, 9),
@@ -381,8 +398,8 @@ fn what_has_an_order_is_accepted() {
 }
 
 #[test]
-fn what_has_no_order_is_rejected() {
-    use {Ending::*, Operation::*};
+fn non_linearizable_histories_are_rejected() {
+    use {Operation::*, OperationOutcome::*};
     let lost = history([(Register(1), Done, 0, 1), (Read, Saw(None), 2, 3)]);
     let back = history([
         (Register(1), Done, 0, 1),
@@ -390,21 +407,21 @@ fn what_has_no_order_is_rejected() {
         (Read, Saw(Some(2)), 3, 4),
         (Read, Saw(Some(1)), 5, 6),
     ]);
-    let refused = history([(Register(1), Nothing, 0, 1), (Read, Saw(Some(1)), 2, 3)]);
+    let rejected = history([(Register(1), Rejected, 0, 1), (Read, Saw(Some(1)), 2, 3)]);
     let twice = history([
         (Register(1), Done, 0, 9),
         (Read, Saw(Some(1)), 1, 2),
         (Deregister, Done, 3, 4),
         (Read, Saw(Some(1)), 5, 6),
     ]);
-    for wrong in [lost, back, refused, twice] {
-        wrong.check(true).unwrap_err();
+    for invalid in [lost, back, rejected, twice] {
+        invalid.check(true).unwrap_err();
     }
 }
 
 #[test]
-fn leased_reads_can_be_left_out_and_a_rejection_shows_what_it_takes() {
-    use {Ending::*, Operation::*};
+fn leased_reads_can_be_excluded_and_violations_are_shrunk() {
+    use {Operation::*, OperationOutcome::*};
     let history = history([
         (Register(1), Done, 0, 1),
         (Read, Saw(Some(1)), 2, 3),
@@ -413,12 +430,12 @@ fn leased_reads_can_be_left_out_and_a_rejection_shows_what_it_takes() {
         (Deregister, Done, 8, 9),
     ]);
     history.check(false).unwrap();
-    let shown = history.check(true).unwrap_err().to_string();
+    let report = history.check(true).unwrap_err().to_string();
     let expected = "   0 client 0 calls Register(1) (#0)\n   \
                     1          #0 ends: Done\n   \
                     4 client 2 calls Register(2) (#4)\n   \
                     5          #4 ends: Done\n   \
                     6 client 3 calls ReadLeased (#6)\n   \
                     7          #6 ends: Saw(Some(1))\n";
-    assert_eq!(shown, expected);
+    assert_eq!(report, expected);
 }

@@ -7,46 +7,51 @@ use serde_json::json;
 
 use herald_base::clock;
 
-use crate::kv::{acquires, on_key, said, send, session, transact};
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::kv::{create_session, kv_op, send, status_and_text, transact, try_acquire};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 
-fn at(server: &Server) -> SocketAddr {
+fn http_address(server: &Server) -> SocketAddr {
     (server.client, 8500).into()
 }
 
 #[tokio::test]
-async fn followers_and_client_agents_serve_what_only_the_leader_knows() {
+async fn followers_and_clients_forward_session_and_txn_requests() {
     let cluster = TestCluster::start(3).await;
     let mut client = cluster.client("c", 9);
-    let follower = &cluster.servers[(cluster.elects().await + 1) % 3];
+    let follower = &cluster.servers[(cluster.wait_for_leader().await + 1) % 3];
     for agent in [follower, &client] {
-        let (name, at) = (&agent.name, at(agent));
+        let (name, at) = (&agent.name, http_address(agent));
         let checks = format!("/v1/health/node/{name}");
-        within(async || agent.get(&checks).await.is_ok_and(|it| it[0].is_object())).await;
-        let id = session(at, json!({"TTL": "1h", "LockDelay": "1m"})).await;
+        wait_until(async || agent.get(&checks).await.is_ok_and(|it| it[0].is_object())).await;
+        let id = create_session(at, json!({"TTL": "1h", "LockDelay": "1m"})).await;
         let renewed = send(at, &format!("PUT session/renew/{id}"), "")
             .await
             .json();
         assert_eq!(renewed[0]["Node"], *name);
-        within(async || send(at, "GET session/list", "").await.json()[0]["ExpiresIn"].is_string())
-            .await;
+        wait_until(async || {
+            send(at, "GET session/list", "").await.json()[0]["ExpiresIn"].is_string()
+        })
+        .await;
 
-        let results = transact(at, &[on_key("set", name), on_key("get", name)])
+        let results = transact(at, &[kv_op("set", name), kv_op("get", name)])
             .await
             .json();
         assert_eq!(results["Results"][1]["KV"]["Value"], "dg==");
-        assert_eq!(transact(at, &[on_key("cas", name)]).await.status, 409);
+        assert_eq!(transact(at, &[kv_op("cas", name)]).await.status, 409);
         assert_eq!(
-            transact(at, &[on_key("get", name)]).await.json()["KnownLeader"],
+            transact(at, &[kv_op("get", name)]).await.json()["KnownLeader"],
             true
         );
-        assert_eq!(said(at, &format!("GET kv/{name}?raw"), "").await, "200 v");
         assert_eq!(
-            said(at, &format!("GET kv/{name}?keys"), "").await,
+            status_and_text(at, &format!("GET kv/{name}?raw"), "").await,
+            "200 v"
+        );
+        assert_eq!(
+            status_and_text(at, &format!("GET kv/{name}?keys"), "").await,
             format!(r#"200 ["{name}"]"#)
         );
 
-        assert!(acquires(at, name, &id).await);
+        assert!(try_acquire(at, name, &id).await);
         send(at, &format!("PUT session/destroy/{id}"), "").await;
         assert_eq!(
             send(at, &format!("PUT session/renew/{id}"), "")
@@ -54,13 +59,16 @@ async fn followers_and_client_agents_serve_what_only_the_leader_knows() {
                 .status,
             404
         );
-        let gone = said(at, &format!("PUT kv/{name}?acquire={id}"), "").await;
+        let gone = status_and_text(at, &format!("PUT kv/{name}?acquire={id}"), "").await;
         assert!(
             gone.starts_with("500 ") && gone.contains("invalid session"),
             "{gone}"
         );
-        let next = format!("PUT kv/{name}?acquire={}", session(at, json!({})).await);
-        within(async || {
+        let next = format!(
+            "PUT kv/{name}?acquire={}",
+            create_session(at, json!({})).await
+        );
+        wait_until(async || {
             send(at, &next, "")
                 .await
                 .header("X-Herald-Lock-Delay")
@@ -78,11 +86,14 @@ async fn followers_and_client_agents_serve_what_only_the_leader_knows() {
     }
     // The last session is invalidated when its agent dies.
     client.kill();
-    within(async || said(at(follower), "GET session/list", "").await == "200 []").await;
+    wait_until(async || {
+        status_and_text(http_address(follower), "GET session/list", "").await == "200 []"
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn a_new_leader_counts_sessions_and_lock_delays_from_their_whole_length() {
+async fn new_leader_restarts_session_ttls_and_lock_delays() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         cluster.add(
@@ -90,19 +101,19 @@ async fn a_new_leader_counts_sessions_and_lock_delays_from_their_whole_length() 
             &["-bootstrap-expect=3", r#"-hcl=session_ttl_min = "1s""#],
         );
     }
-    let leader = cluster.elects().await;
+    let leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
-    within(async || follower.register("x", [10, 0, 0, 1].into()).await.is_ok()).await;
-    let at = at(follower);
+    wait_until(async || follower.register("x", [10, 0, 0, 1].into()).await.is_ok()).await;
+    let at = http_address(follower);
     let create = async |ttl| {
-        session(
+        create_session(
             at,
             json!({"Node": "node-x", "Checks": [], "TTL": ttl, "LockDelay": "4s"}),
         )
         .await
     };
     let (holder, next) = (create("").await, create("").await);
-    assert!(acquires(at, "k", &holder).await);
+    assert!(try_acquire(at, "k", &holder).await);
     send(at, &format!("PUT session/destroy/{holder}"), "").await;
     let info = format!("/v1/session/info/{}", create("2s").await);
     // Let half a second of both timers elapse under the old leader.
@@ -110,16 +121,16 @@ async fn a_new_leader_counts_sessions_and_lock_delays_from_their_whole_length() 
 
     cluster.servers[leader].kill();
     let killed = clock::now();
-    cluster.elects().await;
+    cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
     let expires = async {
-        within(async || follower.get(&info).await.is_ok_and(|it| it == json!([]))).await;
+        wait_until(async || follower.get(&info).await.is_ok_and(|it| it == json!([]))).await;
         clock::now() - killed
     };
     let is_free = async {
         let path = format!("/v1/kv/k?acquire={next}");
         let http = follower.http();
-        within(async || {
+        wait_until(async || {
             http.put(&path, &json!(1))
                 .await
                 .is_ok_and(|it| it.text() == "true")

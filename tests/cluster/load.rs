@@ -8,7 +8,7 @@ use serde_json::json;
 
 use herald_base::clock;
 
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
@@ -18,15 +18,15 @@ const KILLS: usize = 5;
 /// Returns the indexes of the running servers.
 fn running(cluster: &TestCluster) -> Vec<usize> {
     let servers = cluster.servers.iter().enumerate();
-    let running = servers.filter(|(_, server)| server.runs());
-    running.map(|(place, _)| place).collect()
+    let running = servers.filter(|(_, server)| server.is_running());
+    running.map(|(index, _)| index).collect()
 }
 
 /// Measures the time until a running server accepts a write. Servers hold writes while there is no
 /// leader.
 async fn until_writable(cluster: &TestCluster, service: &str) -> Duration {
     let start = clock::monotonic();
-    within(async || {
+    wait_until(async || {
         let server = cluster.running().next().expect("a server is running");
         server.register(service, WEB).await.is_ok()
     })
@@ -35,55 +35,60 @@ async fn until_writable(cluster: &TestCluster, service: &str) -> Duration {
 }
 
 #[tokio::test]
-async fn the_leader_is_killed_again_and_again() {
+async fn cluster_survives_repeated_leader_kills() {
     let kills = std::env::var("HERALD_LEADER_KILLS").ok();
     let kills = kills.map_or(KILLS, |kills| kills.parse().unwrap());
     let mut cluster = TestCluster::start(3).await;
-    let load = Load::begin(&cluster).await;
-    let mut spans = Vec::new();
+    let load = Load::start(&cluster).await;
+    let mut downtimes = Vec::new();
     for number in 0..kills {
-        let leader = cluster.elects().await;
-        load.goes_on_at(&[0, 1, 2]).await;
+        let leader = cluster.wait_for_leader().await;
+        load.wait_for_progress(&[0, 1, 2]).await;
         cluster.servers[leader].kill();
-        spans.push(until_writable(&cluster, &format!("killed{number}")).await);
-        load.goes_on_at(&running(&cluster)).await;
+        downtimes.push(until_writable(&cluster, &format!("killed{number}")).await);
+        load.wait_for_progress(&running(&cluster)).await;
         cluster.servers[leader].start();
     }
-    cluster.elects().await;
-    load.goes_on_at(&[0, 1, 2]).await;
-    cluster.all_have_voters(&["s1", "s2", "s3"]).await;
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     for number in 0..kills {
-        cluster.all_answer(&format!("killed{number}"), &[WEB]).await;
+        cluster
+            .wait_for_addresses(&format!("killed{number}"), &[WEB])
+            .await;
     }
     load.finish(&cluster).await;
-    spans.sort();
-    let (median, max) = (spans[spans.len() / 2], spans[spans.len() - 1]);
+    downtimes.sort();
+    let (median, max) = (
+        downtimes[downtimes.len() / 2],
+        downtimes[downtimes.len() - 1],
+    );
     eprintln!("{kills} leaders killed: a write again after {median:?} (median), {max:?} (most)");
 }
 
 #[tokio::test]
-async fn five_servers_go_on_without_two_and_come_back_from_none() {
+async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     let mut cluster = TestCluster::start(5).await;
-    let load = Load::begin(&cluster).await;
-    let leader = cluster.elects().await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.wait_for_leader().await;
     cluster.servers[leader].kill();
     cluster.servers[(leader + 1) % 5].kill();
-    cluster.elects().await;
-    load.goes_on_at(&running(&cluster)).await;
-    for server in cluster.servers.iter_mut().filter(|it| it.runs()) {
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&running(&cluster)).await;
+    for server in cluster.servers.iter_mut().filter(|it| it.is_running()) {
         server.kill();
     }
     cluster.servers.iter_mut().for_each(Server::start);
-    let leader = cluster.elects().await;
-    load.goes_on_at(&running(&cluster)).await;
+    let leader = cluster.wait_for_leader().await;
+    load.wait_for_progress(&running(&cluster)).await;
     // Two of five are no majority.
-    for further in 0..3 {
-        cluster.servers[(leader + further) % 5].kill();
+    for offset in 0..3 {
+        cluster.servers[(leader + offset) % 5].kill();
     }
     let left = running(&cluster);
-    within(async || {
-        for place in &left {
-            if !cluster.servers[*place].leader().await.is_empty() {
+    wait_until(async || {
+        for index in &left {
+            if !cluster.servers[*index].leader().await.is_empty() {
                 return false;
             }
         }
@@ -94,16 +99,16 @@ async fn five_servers_go_on_without_two_and_come_back_from_none() {
     let before = acknowledged().await;
     // Concurrently, since each server holds a write for `rpc_hold_timeout`.
     join_all(cluster.running().map(async |server| {
-        within(async || server.extended_errors("steady").await == [3]).await;
+        wait_until(async || server.extended_errors("steady").await == [3]).await;
         server.register("refused", WEB).await.unwrap_err();
     }))
     .await;
     assert_eq!(acknowledged().await, before);
-    for server in cluster.servers.iter_mut().filter(|it| !it.runs()) {
+    for server in cluster.servers.iter_mut().filter(|it| !it.is_running()) {
         server.start();
     }
-    cluster.elects().await;
-    load.goes_on_at(&running(&cluster)).await;
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&running(&cluster)).await;
     load.finish(&cluster).await;
 }
 
@@ -120,7 +125,7 @@ pub(super) fn newest_snapshot(server: &Server) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
+async fn server_behind_the_compacted_log_receives_a_snapshot() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let flags = [
@@ -130,10 +135,10 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
         ];
         cluster.add(number, &flags);
     }
-    let leader = cluster.elects().await;
-    let load = Load::begin(&cluster).await;
+    let leader = cluster.wait_for_leader().await;
+    let load = Load::start(&cluster).await;
     cluster.servers[leader].register("gone", WEB).await.unwrap();
-    cluster.all_answer("gone", &[WEB]).await;
+    cluster.wait_for_addresses("gone", &[WEB]).await;
     let away = (leader + 1) % 3;
     let (last, _) = cluster.servers[away].digest().await.unwrap();
     cluster.servers[away].kill();
@@ -141,17 +146,17 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
     let deregistered = cluster.servers[leader].put("/v1/catalog/deregister", &node);
     deregistered.await.unwrap();
     // Wait for two more snapshots, so that the log starts after the absent server's last entry.
-    within(async || {
+    wait_until(async || {
         let mut running = cluster.running();
         running.all(|server| newest_snapshot(server).is_some_and(|at| at > last + 60))
     })
     .await;
     cluster.servers[away].start();
-    cluster.elects().await;
-    cluster.all_answer("gone", &[]).await;
-    load.goes_on_at(&[0, 1, 2]).await;
+    cluster.wait_for_leader().await;
+    cluster.wait_for_addresses("gone", &[]).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
     let received = r#"herald_raft_requests_received_total{kind="snapshot"}"#;
-    let received = cluster.servers[away].figure(received).await;
+    let received = cluster.servers[away].metric(received).await;
     assert!(received > Some(0), "{received:?}");
     load.finish(&cluster).await;
 }

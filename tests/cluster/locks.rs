@@ -22,11 +22,11 @@ use herald_client::http::{HttpClient, Method, RequestError};
 /// The node that owns all sessions. It has no agent.
 pub(super) const NODE: &str = "node-locks";
 /// The flag that makes servers accept [`TTL`].
-pub(super) const FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
+pub(super) const MIN_TTL_FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
 const TTL: Duration = Duration::from_millis(500);
 /// The search is exponential in the number of pending operations, so a key is retired after this
 /// many calls, calls with an unknown outcome, or sessions.
-const BOUNDS: [usize; 3] = [80, 3, 6];
+const ROUND_LIMITS: [usize; 3] = [80, 3, 6];
 
 /// A request; sessions and values are numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ enum Request {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum Outcome {
     Done,
     Refused,
     NoSession,
@@ -56,7 +56,7 @@ type Key = Option<(usize, Option<usize>)>;
 struct Call {
     request: Request,
     sent: Instant,
-    answer: Option<(Answer, Instant)>,
+    outcome: Option<(Outcome, Instant)>,
 }
 
 struct Lock;
@@ -73,32 +73,35 @@ impl Specification for Lock {
     fn apply(call: &Call, &(key, ended): &Self::State) -> (bool, Self::State) {
         let holder = key.and_then(|(_, holder)| holder);
         let (answer, key) = match call.request {
-            Request::Acquire(by, _) | Request::Renew(by) if ended & (1 << by) != 0 => {
-                (Answer::NoSession, key)
+            Request::Acquire(session, _) | Request::Renew(session)
+                if ended & (1 << session) != 0 =>
+            {
+                (Outcome::NoSession, key)
             }
-            Request::Acquire(by, value) if holder.is_none_or(|it| it == by) => {
-                (Answer::Done, Some((value, Some(by))))
+            Request::Acquire(session, value) if holder.is_none_or(|it| it == session) => {
+                (Outcome::Done, Some((value, Some(session))))
             }
-            Request::Release(by, value) if holder == Some(by) => {
-                (Answer::Done, Some((value, None)))
+            Request::Release(session, value) if holder == Some(session) => {
+                (Outcome::Done, Some((value, None)))
             }
-            Request::Acquire(..) | Request::Release(..) => (Answer::Refused, key),
-            Request::Write(value) => (Answer::Done, Some((value, holder))),
-            Request::Read => (Answer::Saw(key), key),
+            Request::Acquire(..) | Request::Release(..) => (Outcome::Refused, key),
+            Request::Write(value) => (Outcome::Done, Some((value, holder))),
+            Request::Read => (Outcome::Saw(key), key),
             // Odd sessions delete their keys.
-            Request::End(by) if holder == Some(by) => (
-                Answer::Done,
-                key.filter(|_| by % 2 == 0).map(|(value, _)| (value, None)),
+            Request::End(session) if holder == Some(session) => (
+                Outcome::Done,
+                key.filter(|_| session % 2 == 0)
+                    .map(|(value, _)| (value, None)),
             ),
-            Request::Renew(_) | Request::End(_) => (Answer::Done, key),
+            Request::Renew(_) | Request::End(_) => (Outcome::Done, key),
         };
-        let ends = if let Request::End(by) = call.request {
-            1 << by
+        let ends = if let Request::End(session) = call.request {
+            1 << session
         } else {
             0
         };
         (
-            call.answer.is_none_or(|(seen, _)| seen == answer),
+            call.outcome.is_none_or(|(seen, _)| seen == answer),
             (key, ended | ends),
         )
     }
@@ -117,27 +120,27 @@ struct Round {
 
 impl Round {
     fn is_full(&self) -> bool {
-        let unknown = self.calls.iter().filter(|call| call.answer.is_none());
+        let unknown = self.calls.iter().filter(|call| call.outcome.is_none());
         let counts = [self.calls.len(), unknown.count(), self.sessions.len()];
         counts
             .into_iter()
-            .zip(BOUNDS)
-            .any(|(count, most)| count >= most)
+            .zip(ROUND_LIMITS)
+            .any(|(count, max)| count >= max)
     }
 
-    fn has_order(&self) -> bool {
+    fn is_linearizable(&self) -> bool {
         let expiries = self
             .sessions
             .iter()
             .enumerate()
-            .map(|(by, (_, renewed))| Call {
-                request: Request::End(by),
+            .map(|(session, (_, renewed))| Call {
+                request: Request::End(session),
                 sent: *renewed + 2 * TTL,
-                answer: None,
+                outcome: None,
             });
         let mut actions = Vec::new();
         for (number, call) in self.calls.iter().copied().chain(expiries).enumerate() {
-            let answered = call.answer.map(|(_, time)| time);
+            let answered = call.outcome.map(|(_, time)| time);
             actions.push(((false, Some(call.sent)), (number, Action::Call(call))));
             actions.push((
                 (answered.is_none(), answered),
@@ -172,38 +175,38 @@ impl Locks {
         &self,
         ips: &[Ipv4Addr],
         mut random: StdRng,
-        goes_on: impl Fn() -> bool,
+        keep_running: impl Fn() -> bool,
     ) {
         let mut own = None;
-        while goes_on() {
+        while keep_running() {
             tokio::time::sleep(Duration::from_millis(random.random_range(0..50))).await;
             let address = format!("{}:8500", ips[random.random_range(0..ips.len())]);
-            let limit = Duration::from_millis([300, 1_500, 5_000][random.random_range(0..3)]);
-            let http = HttpClient::new(address.parse().unwrap(), None, limit);
+            let timeout = Duration::from_millis([300, 1_500, 5_000][random.random_range(0..3)]);
+            let http = HttpClient::new(address.parse().unwrap(), None, timeout);
             let round = self.current();
             let number = round.borrow().number;
-            let Some((_, by)) = own.filter(|(of, _)| *of == number) else {
+            let Some((_, session)) = own.filter(|(of, _)| *of == number) else {
                 own = create(&http, &round, random.random())
                     .await
-                    .map(|by| (number, by));
+                    .map(|session| (number, session));
                 continue;
             };
             round.borrow_mut().values += 1;
             let value = round.borrow().values;
             let request = match random.random_range(0..40) {
-                0..12 => Request::Acquire(by, value),
-                12..18 => Request::Release(by, value),
+                0..12 => Request::Acquire(session, value),
+                12..18 => Request::Release(session, value),
                 18..22 => Request::Write(value),
                 22..32 => Request::Read,
-                32..38 => Request::Renew(by),
-                38 => Request::End(by),
+                32..38 => Request::Renew(session),
+                38 => Request::End(session),
                 _ => {
                     // Long enough for the session to expire.
                     tokio::time::sleep(TTL * 5 / 2).await;
-                    Request::Renew(by)
+                    Request::Renew(session)
                 }
             };
-            if ask(&http, &round, request).await == Some(Answer::NoSession) {
+            if execute(&http, &round, request).await == Some(Outcome::NoSession) {
                 own = None;
             }
         }
@@ -211,13 +214,15 @@ impl Locks {
 
     /// Returns whether one acquisition has succeeded and another has failed.
     pub(super) fn has_seen_contention(&self) -> bool {
-        [Answer::Done, Answer::Refused].into_iter().all(|wanted| {
-            let is_it = |call: &Call| {
+        [Outcome::Done, Outcome::Refused].into_iter().all(|wanted| {
+            let is_match = |call: &Call| {
                 matches!(call.request, Request::Acquire(..))
-                    && call.answer.is_some_and(|(answer, _)| answer == wanted)
+                    && call.outcome.is_some_and(|(answer, _)| answer == wanted)
             };
             let rounds = self.0.borrow();
-            rounds.iter().any(|it| it.borrow().calls.iter().any(is_it))
+            rounds
+                .iter()
+                .any(|it| it.borrow().calls.iter().any(is_match))
         })
     }
 
@@ -225,16 +230,16 @@ impl Locks {
     pub(super) async fn assert_linearizable(self, http: &HttpClient) {
         let mut counts = std::collections::BTreeMap::<String, usize>::new();
         for round in self.0.take() {
-            crate::support::cluster::within(async || {
-                ask(http, &round, Request::Read).await.is_some()
+            crate::support::cluster::wait_until(async || {
+                execute(http, &round, Request::Read).await.is_some()
             })
             .await;
             let round = round.take();
-            assert!(round.has_order(), "no order explains {round:#?}");
+            assert!(round.is_linearizable(), "no order explains {round:#?}");
             for call in round.calls {
                 let word = |text: String| text.split('(').next().unwrap().to_owned();
                 let answer = call
-                    .answer
+                    .outcome
                     .map_or("Unknown".to_owned(), |it| word(format!("{:?}", it.0)));
                 *counts
                     .entry(format!("{} {answer}", word(format!("{:?}", call.request))))
@@ -265,42 +270,53 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
 }
 
 /// Sends a request and records it, unless it cannot have had an effect.
-async fn ask(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Answer> {
+async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Outcome> {
     let key = format!("/v1/kv/lock{}", round.borrow().number);
-    let id = |by: usize| round.borrow().sessions[by].0.clone();
+    let id = |session: usize| round.borrow().sessions[session].0.clone();
     let (method, path, value) = match request {
-        Request::Acquire(by, value) => (Method::PUT, format!("{key}?acquire={}", id(by)), value),
-        Request::Release(by, value) => (Method::PUT, format!("{key}?release={}", id(by)), value),
+        Request::Acquire(session, value) => {
+            (Method::PUT, format!("{key}?acquire={}", id(session)), value)
+        }
+        Request::Release(session, value) => {
+            (Method::PUT, format!("{key}?release={}", id(session)), value)
+        }
         Request::Write(value) => (Method::PUT, key, value),
         Request::Read => (Method::GET, key + "?consistent", 0),
-        Request::Renew(by) => (Method::PUT, format!("/v1/session/renew/{}", id(by)), 0),
-        Request::End(by) => (Method::PUT, format!("/v1/session/destroy/{}", id(by)), 0),
+        Request::Renew(session) => (Method::PUT, format!("/v1/session/renew/{}", id(session)), 0),
+        Request::End(session) => (
+            Method::PUT,
+            format!("/v1/session/destroy/{}", id(session)),
+            0,
+        ),
     };
     let sent = clock::now();
     let reply = http.send(method, &path, value.to_string().into()).await;
     let round = &mut *round.borrow_mut();
     let answer = match (request, reply.map(|it| (it.status.as_u16(), it.text()))) {
-        (Request::Read, Ok((404, _))) => Some(Answer::Saw(None)),
-        (Request::Read, Ok((200, text))) => Some(seen(&text, round)),
-        (Request::Renew(by), Ok((200, _))) => {
-            round.sessions[by].1 = sent;
-            Some(Answer::Done)
+        (Request::Read, Ok((404, _))) => Some(Outcome::Saw(None)),
+        (Request::Read, Ok((200, text))) => Some(parse_read(&text, round)),
+        (Request::Renew(session), Ok((200, _))) => {
+            round.sessions[session].1 = sent;
+            Some(Outcome::Done)
         }
-        (Request::Renew(by), Ok((404, _))) => {
+        (Request::Renew(session), Ok((404, _))) => {
             // The leader returns 404 from the deadline on, but the invalidation may reach the log
             // later, or never.
             assert!(
-                clock::now() >= round.sessions[by].1 + 2 * TTL
-                    || round.calls.iter().any(|it| it.request == Request::End(by))
+                clock::now() >= round.sessions[session].1 + 2 * TTL
+                    || round
+                        .calls
+                        .iter()
+                        .any(|it| it.request == Request::End(session))
             );
-            return Some(Answer::NoSession);
+            return Some(Outcome::NoSession);
         }
         (Request::Read | Request::Renew(_), _) | (_, Err(RequestError::Connect { .. })) => {
             return None;
         }
-        (_, Ok((200, text))) if text == "true" => Some(Answer::Done),
-        (_, Ok((200, _))) => Some(Answer::Refused),
-        (_, Ok((500, text))) if text.starts_with("invalid session") => Some(Answer::NoSession),
+        (_, Ok((200, text))) if text == "true" => Some(Outcome::Done),
+        (_, Ok((200, _))) => Some(Outcome::Refused),
+        (_, Ok((500, text))) if text.starts_with("invalid session") => Some(Outcome::NoSession),
         (_, Ok((500, text))) if text == "No cluster leader" => return None,
         (_, Ok((500, _)) | Err(_)) => None,
         (_, Ok(other)) => panic!("{request:?} is answered with {other:?}"),
@@ -308,31 +324,31 @@ async fn ask(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Opt
     round.calls.push(Call {
         request,
         sent,
-        answer: answer.map(|answer| (answer, clock::now())),
+        outcome: answer.map(|answer| (answer, clock::now())),
     });
     answer
 }
 
-fn seen(text: &str, round: &Round) -> Answer {
+fn parse_read(text: &str, round: &Round) -> Outcome {
     let entry = serde_json::from_str::<Value>(text).unwrap()[0].take();
     let value = data_encoding::BASE64.decode(entry["Value"].as_str().unwrap().as_bytes());
     let value = String::from_utf8(value.unwrap()).unwrap().parse().unwrap();
     let number = |id| round.sessions.iter().position(|it| it.0 == id).unwrap();
-    Answer::Saw(Some((value, entry["Session"].as_str().map(number))))
+    Outcome::Saw(Some((value, entry["Session"].as_str().map(number))))
 }
 
 #[test]
-fn two_holders_and_lost_or_invented_writes_have_no_order() {
-    use {Answer::*, Request::*};
-    let has_order = |calls: &[(Request, Answer, u64)]| {
+fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
+    use {Outcome::*, Request::*};
+    let has_order = |calls: &[(Request, Outcome, u64)]| {
         let begin = clock::now();
-        let call = |&(request, answer, milliseconds)| {
+        let call = |&(request, outcome, milliseconds)| {
             let sent = begin + Duration::from_millis(milliseconds);
-            let answer = Some((answer, sent + Duration::from_micros(1)));
+            let outcome = Some((outcome, sent + Duration::from_micros(1)));
             Call {
                 request,
                 sent,
-                answer,
+                outcome,
             }
         };
         let round = Round {
@@ -340,7 +356,7 @@ fn two_holders_and_lost_or_invented_writes_have_no_order() {
             calls: calls.iter().map(call).collect(),
             ..Round::default()
         };
-        round.has_order()
+        round.is_linearizable()
     };
     let first = (Acquire(0, 1), Done, 1);
     assert!(has_order(&[first, (Acquire(1, 2), Refused, 2)]));

@@ -12,28 +12,28 @@ use herald_types::MemberStatus;
 use crate::gossip;
 use crate::support::eventually;
 use crate::support::http::{Reply, get, put, request};
-use crate::support::parts::Parts;
+use crate::support::in_process::InProcessApi;
 
-mod beginning;
-mod changing;
+mod bootstrap;
 mod clients;
 mod clock;
 mod console;
 mod disk;
-mod doubt;
 mod drain;
-mod failing;
+mod failover;
 mod history;
 mod keys;
 mod load;
 mod locks;
+mod membership;
 mod network;
 mod restart;
+mod unreachable;
 mod watchers;
 
 /// An HTTP API and its gossip pools.
 struct Member {
-    parts: Parts,
+    api: InProcessApi,
     lan: gossip::Node,
     wan: Option<gossip::Node>,
 }
@@ -54,30 +54,30 @@ fn pool(name: &str, last: u8, keyring: Option<&Keyring>) -> gossip::Node {
 impl Member {
     /// Starts a client agent, which is in the LAN pool only.
     async fn client(name: &str, last: u8) -> Self {
-        Self::of(pool(name, last, None), None).await
+        Self::from_pools(pool(name, last, None), None).await
     }
 
     /// Starts a server, which is in both pools.
     async fn server(name: &str, last: u8, keyring: Option<&Keyring>) -> Self {
         let wan = pool(&format!("{name}.dc1"), last, keyring);
-        Self::of(pool(name, last, keyring), Some(wan)).await
+        Self::from_pools(pool(name, last, keyring), Some(wan)).await
     }
 
-    async fn of(lan: gossip::Node, wan: Option<gossip::Node>) -> Self {
+    async fn from_pools(lan: gossip::Node, wan: Option<gossip::Node>) -> Self {
         let membership = Membership {
             lan: lan.pool.clone(),
             wan: wan.as_ref().map(|wan| wan.pool.clone()),
         };
-        let parts = Parts::start_in(membership).await;
-        Self { parts, lan, wan }
+        let api = InProcessApi::with_membership(membership).await;
+        Self { api, lan, wan }
     }
 
     async fn get(&self, path: &str) -> Reply {
-        get(self.parts.address, path).await
+        get(self.api.address, path).await
     }
 
     async fn put(&self, path: &str, body: &str) -> Reply {
-        put(self.parts.address, path, body).await
+        put(self.api.address, path, body).await
     }
 
     /// Joins `other` through the API.
@@ -100,7 +100,7 @@ impl Member {
             .collect()
     }
 
-    async fn sees(&self, expected: &[(&str, u64)]) {
+    async fn wait_for_members(&self, expected: &[(&str, u64)]) {
         eventually(async || {
             let members = self.members("").await;
             let members = members.iter().map(|(name, status)| (&**name, *status));
@@ -130,32 +130,35 @@ async fn agents_join_fail_and_are_forced_to_leave() {
         Member::client("n2", 2).await,
     );
     client.join(&server).await;
-    server.sees(&[("n1", 1), ("n2", 1)]).await;
+    server.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
     let listed = client.get("/v1/agent/members?segment=_all").await.json();
-    let of = |key: &str| listed[0][key].clone();
+    let field = |key: &str| listed[0][key].clone();
     assert_eq!(
-        (of("Addr"), of("Port")),
+        (field("Addr"), field("Port")),
         (json!("127.0.77.1"), json!(server.lan.address().port()))
     );
-    assert_eq!((of("DelegateCur"), of("ProtocolMax")), (json!(4), json!(5)));
+    assert_eq!(
+        (field("DelegateCur"), field("ProtocolMax")),
+        (json!(4), json!(5))
+    );
     assert_eq!(server.members("?wan=1").await, [("n1.dc1".to_owned(), 1)]);
     assert_eq!(client.get("/v1/agent/members?wan=1").await.text(), "null");
     let unknown = server.put("/v1/agent/force-leave/n9", "").await;
     let text = "agent: No node found with name 'n9'";
     assert_eq!((unknown.status, unknown.text().as_str()), (500, text));
     client.kill().await;
-    server.sees(&[("n1", 1), ("n2", 4)]).await;
+    server.wait_for_members(&[("n1", 1), ("n2", 4)]).await;
     let left = server.put("/v1/agent/force-leave/n2", "").await;
     assert_eq!((left.status, left.text().as_str()), (200, ""));
-    server.sees(&[("n1", 1), ("n2", 3)]).await;
+    server.wait_for_members(&[("n1", 1), ("n2", 3)]).await;
     let pruned = server.put("/v1/agent/force-leave/n2?prune", "").await;
     assert_eq!((pruned.status, pruned.text().as_str()), (200, ""));
-    server.sees(&[("n1", 1)]).await;
+    server.wait_for_members(&[("n1", 1)]).await;
     server.kill().await;
 }
 
 #[tokio::test]
-async fn a_server_that_failed_leaves_the_wan_pool_under_its_full_name() {
+async fn force_leave_removes_failed_server_from_wan_pool_by_full_name() {
     let (first, second) = (
         Member::server("n1", 11, None).await,
         Member::server("n2", 12, None).await,
@@ -164,24 +167,24 @@ async fn a_server_that_failed_leaves_the_wan_pool_under_its_full_name() {
     let wan = first.wan.as_ref().unwrap();
     let path = format!("/v1/agent/join/{}?wan=1", wan.address());
     assert_eq!(second.put(&path, "").await.status, 200);
-    wan.sees("n2.dc1", MemberStatus::Alive).await;
+    wan.wait_for_status("n2.dc1", MemberStatus::Alive).await;
     second.kill().await;
-    wan.sees("n2.dc1", MemberStatus::Failed).await;
-    first.sees(&[("n1", 1), ("n2", 4)]).await;
+    wan.wait_for_status("n2.dc1", MemberStatus::Failed).await;
+    first.wait_for_members(&[("n1", 1), ("n2", 4)]).await;
     assert_eq!(first.put("/v1/agent/force-leave/n2", "").await.status, 200);
-    wan.sees("n2.dc1", MemberStatus::Left).await;
+    wan.wait_for_status("n2.dc1", MemberStatus::Left).await;
     first.kill().await;
 }
 
 #[tokio::test]
-async fn datacenters_are_those_of_the_servers_that_have_not_left() {
+async fn datacenter_is_listed_until_its_servers_have_left() {
     let server = |datacenter: &str, last| {
         let mut setup = gossip::setup(&format!("n1.{datacenter}"), last);
         setup.config.own.tags = gossip::tags(&[("role", "consul"), ("dc", datacenter)]);
         setup.start()
     };
     let (own, other) = (server("dc1", 41), server("dc2", 42));
-    let member = Member::of(pool("n1", 43, None), Some(own)).await;
+    let member = Member::from_pools(pool("n1", 43, None), Some(own)).await;
     let known = async || member.get("/v1/catalog/datacenters").await.json();
     assert_eq!(known().await, json!(["dc1"]));
     let path = format!("/v1/agent/join/{}?wan=1", other.address());
@@ -189,7 +192,7 @@ async fn datacenters_are_those_of_the_servers_that_have_not_left() {
     eventually(async || known().await == json!(["dc1", "dc2"])).await;
     other.kill().await;
     let wan = member.wan.as_ref().unwrap();
-    wan.sees("n1.dc2", MemberStatus::Failed).await;
+    wan.wait_for_status("n1.dc2", MemberStatus::Failed).await;
     assert_eq!(known().await, json!(["dc1", "dc2"]));
     let left = member.put("/v1/agent/force-leave/n1.dc2", "").await;
     assert_eq!(left.status, 500);
@@ -199,7 +202,7 @@ async fn datacenters_are_those_of_the_servers_that_have_not_left() {
 }
 
 #[tokio::test]
-async fn who_cannot_be_joined_is_named() {
+async fn failed_join_names_the_address() {
     let client = Member::client("n1", 21).await;
     for (path, text) in [
         (
@@ -212,37 +215,37 @@ async fn who_cannot_be_joined_is_named() {
         let reply = client.put(&format!("/v1/agent/join/{path}"), "").await;
         assert_eq!((reply.status, reply.text().as_str()), (500, text));
     }
-    let nobody = client.put("/v1/agent/join/", "").await;
+    let no_address = client.put("/v1/agent/join/", "").await;
     assert_eq!(
-        (nobody.status, nobody.text().as_str()),
+        (no_address.status, no_address.text().as_str()),
         (400, "Missing address to join")
     );
     client.kill().await;
 }
 
 #[tokio::test]
-async fn an_agent_that_leaves_has_left_once_it_is_answered() {
-    let (stays, goes) = (
+async fn leave_completes_before_it_responds() {
+    let (remaining, leaving) = (
         Member::client("n1", 31).await,
         Member::client("n2", 32).await,
     );
-    goes.join(&stays).await;
-    stays.sees(&[("n1", 1), ("n2", 1)]).await;
-    let reply = goes.put("/v1/agent/leave", "").await;
+    leaving.join(&remaining).await;
+    remaining.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
+    let reply = leaving.put("/v1/agent/leave", "").await;
     assert_eq!((reply.status, reply.text().as_str()), (200, ""));
-    stays.sees(&[("n1", 1), ("n2", 3)]).await;
-    stays.kill().await;
-    goes.kill().await;
+    remaining.wait_for_members(&[("n1", 1), ("n2", 3)]).await;
+    remaining.kill().await;
+    leaving.kill().await;
 }
 
 #[tokio::test]
-async fn events_reach_the_agents_that_they_are_for() {
+async fn events_reach_matching_agents() {
     let (first, second) = (
         Member::client("n1", 41).await,
         Member::client("n2", 42).await,
     );
     second.join(&first).await;
-    first.sees(&[("n1", 1), ("n2", 1)]).await;
+    first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
     let fired = second
         .put("/v1/event/fire/deploy?node=^n", "v1")
         .await
@@ -251,13 +254,13 @@ async fn events_reach_the_agents_that_they_are_for() {
     assert_eq!(fired["LTime"], 0);
     for member in [&first, &second] {
         eventually(async || member.events("deploy").await != json!([])).await;
-        let kept = member.events("deploy").await;
+        let listed = member.events("deploy").await;
         assert_eq!(
-            (&kept[0]["ID"], &kept[0]["NodeFilter"]),
+            (&listed[0]["ID"], &listed[0]["NodeFilter"]),
             (&fired["ID"], &json!("^n"))
         );
-        assert!(kept[0]["LTime"].as_u64().unwrap() > 0);
-        assert_eq!(kept.as_array().unwrap().len(), 1);
+        assert!(listed[0]["LTime"].as_u64().unwrap() > 0);
+        assert_eq!(listed.as_array().unwrap().len(), 1);
     }
     // The pool rejects an event that is one byte too long after encoding.
     let long = "x".repeat(430);
@@ -269,8 +272,8 @@ async fn events_reach_the_agents_that_they_are_for() {
     second.kill().await;
 }
 
-fn body(octet: u8) -> String {
-    json!({"Key": BASE64.encode(&[octet; 16])}).to_string()
+fn key_body(byte: u8) -> String {
+    json!({"Key": BASE64.encode(&[byte; 16])}).to_string()
 }
 
 #[tokio::test]
@@ -281,10 +284,10 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
         Member::server("n2", 52, Some(&ring)).await,
     );
     second.join(&first).await;
-    first.sees(&[("n1", 1), ("n2", 1)]).await;
+    first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
     let path = "/v1/operator/keyring";
-    let change = async |method: &str, octet: u8| {
-        let reply = request(first.parts.address, method, path, &[], &body(octet)).await;
+    let change = async |method: &str, byte: u8| {
+        let reply = request(first.api.address, method, path, &[], &key_body(byte)).await;
         (reply.status, reply.text())
     };
     let done = (200, String::new());
@@ -327,7 +330,7 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
 }
 
 #[tokio::test]
-async fn pools_without_keys_say_so_and_clients_are_not_asked() {
+async fn keyring_operations_fail_without_encryption_and_on_clients() {
     let (server, client) = (
         Member::server("n1", 61, None).await,
         Member::client("n2", 62).await,
@@ -340,8 +343,15 @@ async fn pools_without_keys_say_so_and_clients_are_not_asked() {
     let reply = server.get("/v1/operator/keyring").await;
     assert_eq!((reply.status, reply.text().as_str()), (500, empty));
     let none = empty.replace("Keyring is empty", "No keyring to modify");
-    let address = server.parts.address;
-    let reply = request(address, "POST", "/v1/operator/keyring", &[], &body(b'a')).await;
+    let address = server.api.address;
+    let reply = request(
+        address,
+        "POST",
+        "/v1/operator/keyring",
+        &[],
+        &key_body(b'a'),
+    )
+    .await;
     assert_eq!((reply.status, reply.text()), (500, none));
     let reply = client.get("/v1/operator/keyring").await;
     let text = "keyring operations must run against a server node";

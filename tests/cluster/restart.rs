@@ -10,7 +10,7 @@ use herald_testkit::Signal;
 
 use crate::cli::lock::{Contender, HOLD};
 use crate::cli::program;
-use crate::support::cluster::{PATIENT, Server, TestCluster, within};
+use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 
 /// Returns the signal that the shipped unit sends at `systemctl restart`.
 fn restart_signal() -> Signal {
@@ -38,19 +38,19 @@ async fn state(server: &Server) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_lock_and_a_service_outlast_ten_restarts_and_end_with_a_stop() {
+async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // On a busy machine, a restart may take longer than the shortened gossip timers allow.
-    let cluster = TestCluster::start_with(1, &[PATIENT]).await;
+    let cluster = TestCluster::start_with(1, &[SLOW_SUSPICION]).await;
     let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
-    within(async || client.put("/v1/agent/service/register", &web).await.is_ok()).await;
+    wait_until(async || client.put("/v1/agent/service/register", &web).await.is_ok()).await;
     // This session is also invalidated if the service's check is ever critical or missing.
     let session = json!({"Checks": ["serfHealth", "service:web"]});
-    within(async || client.put("/v1/session/create", &session).await.is_ok()).await;
+    wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     // The restarts follow each other so closely that the holder may miss the agent many times in a row.
     let address = SocketAddr::from((client.ip, 8500));
     let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
-    let holder = holder.says("held").await;
+    let holder = holder.wait_for_line("held").await;
     let before = state(server).await;
     assert!(
         before[0][0]["Session"].is_string() && before[1][1].is_object(),
@@ -59,11 +59,11 @@ async fn a_lock_and_a_service_outlast_ten_restarts_and_end_with_a_stop() {
 
     for _ in 0..10 {
         client.signal(restart_signal());
-        client.ended().await;
+        client.wait_for_exit().await;
         client.start();
         // The first request that the new agent answers already reaches a server.
         let mut first = None;
-        within(async || {
+        wait_until(async || {
             let answer = client
                 .http()
                 .send(Method::GET, "/v1/kv/p/.lock", Bytes::new())
@@ -75,9 +75,9 @@ async fn a_lock_and_a_service_outlast_ten_restarts_and_end_with_a_stop() {
         assert_eq!(first.unwrap().status, 200);
         assert_eq!(state(server).await, before);
     }
-    holder.finish().await.is(0, "", "");
+    holder.finish().await.assert_output(0, "", "");
     assert_eq!(client.log().matches("Exit code: code=0").count(), 10);
 
     client.terminate().await;
-    within(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
+    wait_until(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
 }

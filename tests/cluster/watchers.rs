@@ -15,18 +15,18 @@ use tokio::time::{Instant, sleep, timeout};
 use herald_base::clock;
 use herald_client::http::{HttpClient, Method, RequestError};
 
-use crate::support::cluster::{PATIENT, Server, TestCluster, within};
-use crate::support::network::{Cut, Network};
+use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
+use crate::support::network::{Network, Partition};
 
 const KEY: &str = "/v1/kv/watched";
 /// Maximum time for which a query may miss a write. It is 2 s on an idle machine; a frozen process
 /// and the RPC hold of a newly started server add to that.
-const LAG_MAX: Duration = Duration::from_secs(8);
+const MAX_LAG: Duration = Duration::from_secs(8);
 /// Delay between two writes, and after a failed request.
-const PAUSE: Duration = Duration::from_millis(100);
+const INTERVAL: Duration = Duration::from_millis(100);
 
-fn http(ip: Ipv4Addr, limit: Duration) -> HttpClient {
-    HttpClient::new(format!("{ip}:8500").parse().unwrap(), None, limit)
+fn http(ip: Ipv4Addr, request_timeout: Duration) -> HttpClient {
+    HttpClient::new(format!("{ip}:8500").parse().unwrap(), None, request_timeout)
 }
 
 /// Reads the key, with a blocking query unless `index` is 0, and returns its modify index.
@@ -46,7 +46,7 @@ async fn write(ip: Ipv4Addr) -> Option<u64> {
 
 async fn write_eventually(agent: &Server) -> u64 {
     let mut index = None;
-    within(async || {
+    wait_until(async || {
         index = write(agent.client).await;
         index.is_some()
     })
@@ -74,18 +74,18 @@ pub(super) struct Watchers {
 impl Watchers {
     /// Writes and watches on the agents at `ips` while `keep_running` returns true, and then until
     /// every watcher has seen the last write.
-    pub(super) async fn run(&self, ips: &[Ipv4Addr], goes_on: impl Fn() -> bool) {
+    pub(super) async fn run(&self, ips: &[Ipv4Addr], keep_running: impl Fn() -> bool) {
         let last = std::cell::Cell::new(None);
         let writer = async {
             for ip in ips.iter().cycle() {
                 let commit = write(*ip).await.map(|index| (index, clock::now()));
                 self.commits.borrow_mut().extend(commit);
-                if let Some((index, _)) = commit.filter(|_| !goes_on()) {
+                if let Some((index, _)) = commit.filter(|_| !keep_running()) {
                     // One more write wakes the watchers that have seen this one already.
                     last.set(Some(index));
-                    return within(async || write(*ip).await.is_some()).await;
+                    return wait_until(async || write(*ip).await.is_some()).await;
                 }
-                sleep(PAUSE).await;
+                sleep(INTERVAL).await;
             }
         };
         let watch = async |ip: Ipv4Addr, mode: &str| {
@@ -102,7 +102,7 @@ impl Watchers {
                 });
                 match answer {
                     Ok(newer) => index = newer,
-                    Err(_) => sleep(PAUSE).await,
+                    Err(_) => sleep(INTERVAL).await,
                 }
             }
         };
@@ -113,7 +113,7 @@ impl Watchers {
     }
 
     /// Asserts that each query returned, with a result or an error, soon after a newer commit.
-    pub(super) fn assert_none_slept(self) {
+    pub(super) fn assert_no_missed_writes(self) {
         let (commits, queries) = (self.commits.take(), self.queries.take());
         let lag = |query: &Query| {
             let (_, committed) = commits.iter().find(|(index, _)| *index > query.index)?;
@@ -126,42 +126,42 @@ impl Watchers {
             commits.len(),
             queries.len()
         );
-        assert!(longest <= LAG_MAX, "{ip} missed a write for {longest:?}");
+        assert!(longest <= MAX_LAG, "{ip} missed a write for {longest:?}");
     }
 }
 
 /// Awaits `queries`, and injects `fault` once `agent` holds `count` blocking queries.
-fn during<T>(
+fn with_fault<T>(
     (agent, count): (&Server, u64),
     queries: impl Future<Output = T>,
     fault: impl Future<Output = ()>,
 ) -> impl Future<Output = T> {
     // Box both futures first; the returned future would otherwise hold several copies of each.
     let mut queries = Box::pin(queries);
-    let disturb = Box::pin(async move {
-        within(async || agent.figure("herald_http_blocked_reads").await >= Some(count)).await;
+    let inject = Box::pin(async move {
+        wait_until(async || agent.metric("herald_http_blocked_reads").await >= Some(count)).await;
         fault.await;
     });
     async move {
         let early = tokio::select! {
             answers = &mut queries => Some(answers),
-            () = disturb => None,
+            () = inject => None,
         };
         match early {
             Some(answers) => answers,
-            None => timeout(LAG_MAX, queries).await.expect("the queries end"),
+            None => timeout(MAX_LAG, queries).await.expect("the queries end"),
         }
     }
 }
 
 #[tokio::test]
-async fn blocking_queries_end_when_their_server_loses_the_others() {
+async fn blocking_queries_fail_when_their_server_loses_quorum() {
     // With this hold timeout, a read that waits for it fails the test.
     let hold = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
     for offset in [0, 1] {
-        let mut cluster = TestCluster::start_with(3, &[PATIENT, hold]).await;
-        let place = (cluster.elects().await + offset) % 3;
-        let alone = cluster.servers.remove(place);
+        let mut cluster = TestCluster::start_with(3, &[SLOW_SUSPICION, hold]).await;
+        let position = (cluster.wait_for_leader().await + offset) % 3;
+        let alone = cluster.servers.remove(position);
         let index = write_eventually(&alone).await;
         let stale = async {
             let path = format!("{KEY}?stale&index={index}&wait=60s");
@@ -172,9 +172,9 @@ async fn blocking_queries_end_when_their_server_loses_the_others() {
         let queries =
             async { tokio::join!(read(ip, "", index), read(ip, "consistent", index), stale) };
         let freeze = async { others.for_each(|server| server.signal(Signal::SIGSTOP)) };
-        let (default, consistent, known_leader) = during((&alone, 3), queries, freeze).await;
+        let (default, consistent, known_leader) = with_fault((&alone, 3), queries, freeze).await;
         // A lock holder's next attempt must not hang either.
-        let next = timeout(LAG_MAX, read(ip, "consistent", 0)).await.unwrap();
+        let next = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
         for answer in [default, consistent, next] {
             let error = answer.unwrap_err().to_string();
             assert!(error.ends_with("500 (No cluster leader)"), "{error}");
@@ -184,35 +184,35 @@ async fn blocking_queries_end_when_their_server_loses_the_others() {
 }
 
 #[tokio::test]
-async fn a_client_agent_leaves_a_server_that_falls_silent() {
-    let cluster = TestCluster::patient().await;
-    let client = cluster.client_with("c", 9, &[PATIENT]);
+async fn client_switches_away_from_a_frozen_server() {
+    let cluster = TestCluster::with_slow_suspicion().await;
+    let client = cluster.client_with("c", 9, &[SLOW_SUSPICION]);
     // Each server is frozen once, so the one that the client agent uses is too.
-    for place in 0..3 {
+    for position in 0..3 {
         let index = write_eventually(&client).await;
         let fault = async {
-            cluster.servers[place].signal(Signal::SIGSTOP);
-            write_eventually(&cluster.servers[(place + 1) % 3]).await;
+            cluster.servers[position].signal(Signal::SIGSTOP);
+            write_eventually(&cluster.servers[(position + 1) % 3]).await;
         };
-        let answer = during((&client, 1), read(client.client, "", index), fault).await;
+        let answer = with_fault((&client, 1), read(client.client, "", index), fault).await;
         assert!(answer.unwrap() > index);
-        cluster.servers[place].signal(Signal::SIGCONT);
-        cluster.elects().await;
+        cluster.servers[position].signal(Signal::SIGCONT);
+        cluster.wait_for_leader().await;
     }
 }
 
 #[tokio::test]
-async fn reads_fail_soon_at_a_client_agent_that_hears_no_server() {
-    let cluster = TestCluster::patient().await;
-    let client = cluster.client_with("c", 9, &[PATIENT]);
+async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
+    let cluster = TestCluster::with_slow_suspicion().await;
+    let client = cluster.client_with("c", 9, &[SLOW_SUSPICION]);
     let index = write_eventually(&client).await;
     let signal = |signal| cluster.servers.iter().for_each(|it| it.signal(signal));
     let (query, freeze) = (read(client.client, "", index), async {
         signal(Signal::SIGSTOP);
     });
-    during((&client, 1), query, freeze).await.unwrap_err();
+    with_fault((&client, 1), query, freeze).await.unwrap_err();
     // A lock holder's next attempt must not hang either.
-    let next = timeout(LAG_MAX, read(client.client, "consistent", 0)).await;
+    let next = timeout(MAX_LAG, read(client.client, "consistent", 0)).await;
     next.unwrap().unwrap_err();
     signal(Signal::SIGCONT);
     write_eventually(&client).await;
@@ -220,46 +220,50 @@ async fn reads_fail_soon_at_a_client_agent_that_hears_no_server() {
 
 /// Partitions each server from the other two in turn, while `agent` can still reach it, and asserts
 /// that a blocking query on `agent` gets the next write without an error.
-async fn follows_through_partitions(network: &Network, cluster: &TestCluster, agent: &Server) {
+async fn assert_watch_survives_partitions(
+    network: &Network,
+    cluster: &TestCluster,
+    agent: &Server,
+) {
     let ips: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
-    within(async || agent.put(&format!("{KEY}?dc=dc1"), &json!(0)).await.is_ok()).await;
-    for place in 0..3 {
-        let other = &cluster.servers[(place + 1) % 3];
+    wait_until(async || agent.put(&format!("{KEY}?dc=dc1"), &json!(0)).await.is_ok()).await;
+    for position in 0..3 {
+        let other = &cluster.servers[(position + 1) % 3];
         let index = write_eventually(other).await;
-        cluster.same_catalogs().await;
+        cluster.wait_for_same_catalog().await;
         let fault = async {
-            network.cut_from_raft(place, &ips);
+            network.partition_raft(position, &ips);
             write_eventually(other).await;
         };
         let query = read(agent.client, "dc=dc1&consistent", index);
-        assert!(during((agent, 1), query, fault).await.unwrap() > index);
-        network.heal(place);
-        cluster.elects().await;
+        assert!(with_fault((agent, 1), query, fault).await.unwrap() > index);
+        network.heal(position);
+        cluster.wait_for_leader().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn a_client_agent_leaves_a_server_that_has_lost_the_others() {
+async fn client_switches_away_from_a_server_without_quorum() {
     let network = Network::new("watch-client", 4);
     let cluster = network.cluster_of(3).await;
-    follows_through_partitions(&network, &cluster, &network.client(4)).await;
+    assert_watch_survives_partitions(&network, &cluster, &network.client(4)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn another_datacenter_leaves_a_server_that_has_lost_the_others() {
+async fn remote_datacenter_switches_away_from_a_server_without_quorum() {
     let network = Network::new("watch-wan", 4);
     let cluster = network.cluster_of(3).await;
-    let far = network.start(4, &["-server", "-datacenter=dc2"].map(str::to_owned));
+    let remote = network.start(4, &["-server", "-datacenter=dc2"].map(str::to_owned));
     let join = format!("/v1/agent/join/{}?wan=1", cluster.servers[0].ip);
-    within(async || far.put(&join, &Value::Null).await.is_ok()).await;
-    within(async || {
-        let members = far.get("/v1/agent/members?wan=1").await.unwrap();
+    wait_until(async || remote.put(&join, &Value::Null).await.is_ok()).await;
+    wait_until(async || {
+        let members = remote.get("/v1/agent/members?wan=1").await.unwrap();
         members.as_array().unwrap().len() == 4
     })
     .await;
-    follows_through_partitions(&network, &cluster, &far).await;
+    assert_watch_survives_partitions(&network, &cluster, &remote).await;
 }
 
 #[tokio::test]
@@ -273,13 +277,13 @@ async fn every_change_reaches_every_watcher_across_a_partition() {
     let ips: Vec<_> = agents.map(|agent| agent.client).collect();
     let (watchers, is_healed) = (Watchers::default(), std::cell::Cell::new(false));
     let partition = async {
-        within(async || watchers.commits.borrow().len() >= ips.len()).await;
-        let follower = (cluster.elects().await + 1) % 3;
-        network.cut(follower, Cut::Off);
-        sleep(LAG_MAX + Duration::from_secs(2)).await;
+        wait_until(async || watchers.commits.borrow().len() >= ips.len()).await;
+        let follower = (cluster.wait_for_leader().await + 1) % 3;
+        network.partition(follower, Partition::Full);
+        sleep(MAX_LAG + Duration::from_secs(2)).await;
         network.heal(follower);
         is_healed.set(true);
     };
     tokio::join!(partition, watchers.run(&ips, || !is_healed.get()));
-    watchers.assert_none_slept();
+    watchers.assert_no_missed_writes();
 }

@@ -21,7 +21,7 @@ async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) 
 }
 
 #[tokio::test]
-async fn cached_reads_follow_changes_and_outlast_the_servers() {
+async fn cached_reads_track_changes_and_outlive_the_servers() {
     let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
@@ -57,16 +57,16 @@ async fn cached_reads_follow_changes_and_outlast_the_servers() {
     let [health, _, _, query] = paths("dc2");
     let blocking = format!("{health}&index={}", read(&client, &health).await.2);
     let change = async {
-        within(async || client.figure("herald_http_blocked_reads").await == Some(1)).await;
+        wait_until(async || client.metric("herald_http_blocked_reads").await == Some(1)).await;
         put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     };
     let (woken, ()) = tokio::join!(read(&client, &blocking), change);
     assert!(woken.3.contains(r#""Status":"passing""#), "{woken:?}");
-    within(async || read(&client, &query).await.3.contains("vm2")).await;
+    wait_until(async || read(&client, &query).await.3.contains("vm2")).await;
 
     dc2.servers[0].kill();
     for agent in [&dc1.servers[0], &client] {
-        within(async || read(agent, &health).await.1 >= Some(3)).await;
+        wait_until(async || read(agent, &health).await.1 >= Some(3)).await;
         for path in paths("dc2") {
             assert_eq!(read(agent, &path).await.0, "HIT", "{path}");
         }
@@ -79,7 +79,7 @@ async fn cached_reads_follow_changes_and_outlast_the_servers() {
 }
 
 #[tokio::test]
-async fn a_blocking_query_evicts_nothing_and_does_not_wait_for_an_index_ahead() {
+async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_index() {
     let dc1 = datacenter(1, 1, &[]).await;
     let client = client(&dc1, &[]).await;
     let path = |number| format!("/v1/health/service/s{number}?cached");

@@ -4,7 +4,7 @@ use hyper::Method;
 
 use super::*;
 
-async fn three() -> [TestCluster; 3] {
+async fn three_datacenters() -> [TestCluster; 3] {
     let start = |number| datacenter(number, 1, &[]);
     let all: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
     join(&all.each_ref()).await;
@@ -13,10 +13,10 @@ async fn three() -> [TestCluster; 3] {
 
 /// Waits until each agent resolves `web` from datacenter `number`, and asserts that every answer
 /// meanwhile has an address.
-async fn moves_to(agents: [&Server; 2], number: u8) {
+async fn wait_for_failover_to(agents: [&Server; 2], number: u8) {
     for agent in agents {
-        within(async || {
-            let answer = told(agent, "web.service.consul A").await;
+        wait_until(async || {
+            let answer = query_summary(agent, "web.service.consul A").await;
             assert!(
                 answer.starts_with("NOERROR 10."),
                 "{}: {answer}",
@@ -30,7 +30,7 @@ async fn moves_to(agents: [&Server; 2], number: u8) {
 
 #[tokio::test]
 async fn a_name_fails_over_and_back_without_a_failed_lookup() {
-    let [dc1, mut dc2, dc3] = three().await;
+    let [dc1, mut dc2, dc3] = three_datacenters().await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
     let (agents, meta) = (
         [server, &client],
@@ -38,11 +38,11 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     );
     put_web(server, 1, "passing", meta()).await;
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
-    moves_to(agents, 1).await;
+    wait_for_failover_to(agents, 1).await;
     put_web(server, 1, "critical", meta()).await;
-    moves_to(agents, 3).await;
+    wait_for_failover_to(agents, 3).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
-    moves_to(agents, 2).await;
+    wait_for_failover_to(agents, 2).await;
     for agent in agents {
         let address = format!("-http-addr={}:8500", agent.client);
         let status = crate::cli::herald(&["status", &address]).await.out;
@@ -55,14 +55,17 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
             "{status}"
         );
         assert_eq!(
-            told(agent, "_web._v1.service.consul SRV").await,
+            query_summary(agent, "_web._v1.service.consul SRV").await,
             "NOERROR 1 1 80 vm2.node.dc2.consul."
         );
         assert_eq!(
-            told(agent, "web.service.dc1.consul A").await,
+            query_summary(agent, "web.service.dc1.consul A").await,
             "NOERROR EDE0"
         );
-        assert_eq!(told(agent, "v2.web.service.consul A").await, "NXDOMAIN");
+        assert_eq!(
+            query_summary(agent, "v2.web.service.consul A").await,
+            "NXDOMAIN"
+        );
         let explained = agent
             .get("/v1/dns/explain?name=web.service.consul")
             .await
@@ -74,35 +77,36 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
             "{explained}"
         );
         let counted = agent
-            .figure("herald_dns_failover_answers_total{transport=\"udp\"}")
+            .metric("herald_dns_failover_answers_total{transport=\"udp\"}")
             .await;
         assert!(counted >= Some(3), "{counted:?}");
     }
     put_web(server, 1, "passing", meta()).await;
-    moves_to(agents, 1).await;
+    wait_for_failover_to(agents, 1).await;
 
     // The name keeps its failover setting after its last instance is gone.
     server
         .put("/v1/catalog/deregister", &json!({"Node": "vm1"}))
         .await
         .unwrap();
-    moves_to(agents, 2).await;
+    wait_for_failover_to(agents, 2).await;
     let overview = client.get("/v1/internal/ui/overview").await.unwrap();
     assert_eq!(
         overview["FailingOver"],
         json!([{"Name": "web", "Datacenters": "dc9,dc2,dc3", "AnsweredBy": "dc2"}])
     );
     dc2.servers[0].kill();
-    moves_to(agents, 3).await;
+    wait_for_failover_to(agents, 3).await;
 
     put_web(server, 1, "critical", json!({"dns-failover": ""})).await;
     for agent in agents {
-        within(async || told(agent, "web.service.consul A").await == "NOERROR EDE0").await;
+        wait_until(async || query_summary(agent, "web.service.consul A").await == "NOERROR EDE0")
+            .await;
     }
 }
 
 #[tokio::test]
-async fn a_malformed_failover_is_refused() {
+async fn malformed_failover_meta_is_rejected() {
     let dc1 = datacenter(1, 1, &[]).await;
     let server = &dc1.servers[0];
     let meta = json!({"dns-failover": "dc2 dc3"});
@@ -125,8 +129,8 @@ async fn a_malformed_failover_is_refused() {
 }
 
 #[tokio::test]
-async fn a_prepared_query_asks_one_datacenter_after_the_other() {
-    let [dc1, mut dc2, mut dc3] = three().await;
+async fn prepared_query_tries_datacenters_in_order() {
+    let [dc1, mut dc2, mut dc3] = three_datacenters().await;
     let client = client(&dc1, &[]).await;
     let failover = json!({"Datacenters": ["dc9", "dc1", "dc2", "dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
@@ -145,7 +149,7 @@ async fn a_prepared_query_asks_one_datacenter_after_the_other() {
         )
     };
     assert_eq!(run().await, "0 in dc3 after 2");
-    assert_eq!(told(&client, "q.query.consul A").await, "NXDOMAIN");
+    assert_eq!(query_summary(&client, "q.query.consul A").await, "NXDOMAIN");
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
     assert_eq!(run().await, "1 in dc3 after 2");
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
@@ -154,7 +158,7 @@ async fn a_prepared_query_asks_one_datacenter_after_the_other() {
     dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
     assert_eq!(run().await, "1 in dc3 after 2");
     assert_eq!(
-        told(&client, "q.query.consul SRV").await,
+        query_summary(&client, "q.query.consul SRV").await,
         "NOERROR 1 1 80 vm3.node.dc3.consul."
     );
     dc2.servers[0].kill();
@@ -165,7 +169,7 @@ async fn a_prepared_query_asks_one_datacenter_after_the_other() {
 }
 
 #[tokio::test]
-async fn without_stale_answers_a_failover_passes_over_a_datacenter_that_has_just_failed() {
+async fn with_allow_stale_off_failover_skips_a_just_failed_datacenter() {
     let strict = ["-hcl=dns_config { allow_stale = false }"];
     let all = tokio::join!(
         datacenter(1, 1, &strict),
@@ -184,17 +188,17 @@ async fn without_stale_answers_a_failover_passes_over_a_datacenter_that_has_just
     http.write(Method::POST, "/v1/query", &query).await.unwrap();
     let (name, query) = ("web.service.consul A", "q.query.consul A");
     for agent in [server, &client] {
-        within(async || told(agent, name).await == "NOERROR 10.2.0.1").await;
+        wait_until(async || query_summary(agent, name).await == "NOERROR 10.2.0.1").await;
     }
     dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
     let frozen = tokio::join!(
-        told(server, name),
-        told(&client, name),
-        told(&client, query)
+        query_summary(server, name),
+        query_summary(&client, name),
+        query_summary(&client, query)
     );
     assert_eq!(<[String; 3]>::from(frozen), ["NOERROR 10.3.0.1"; 3]);
     dc2.servers[0].kill();
     for agent in [server, &client] {
-        assert_eq!(told(agent, name).await, "NOERROR 10.3.0.1");
+        assert_eq!(query_summary(agent, name).await, "NOERROR 10.3.0.1");
     }
 }

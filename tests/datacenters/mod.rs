@@ -1,17 +1,17 @@
 //! Several datacenters of real servers in one WAN pool.
 
-mod asking;
 mod cached;
 mod failover;
+mod failures;
+mod forwarding;
 mod pool;
-mod trouble;
 
 use serde_json::{Value, json};
 
 use herald_client::dig;
 use herald_client::dns::Answer;
 
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 
 /// Starts a datacenter of `count` servers. Each datacenter of a test has its own ten addresses.
 async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
@@ -26,7 +26,7 @@ async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
             &[&[&*own[0], &own[1]], flags].concat(),
         );
     }
-    Box::pin(cluster.elects()).await;
+    Box::pin(cluster.wait_for_leader()).await;
     cluster
 }
 
@@ -38,7 +38,7 @@ async fn join(all: &[&TestCluster]) {
     }
     let servers = || all.iter().flat_map(|cluster| &cluster.servers);
     for server in servers() {
-        within(async || {
+        wait_until(async || {
             let members = server.get("/v1/agent/members?wan=1").await.unwrap();
             members.as_array().unwrap().len() == servers().count()
         })
@@ -49,7 +49,7 @@ async fn join(all: &[&TestCluster]) {
 /// Starts a client agent of dc1, and waits until it reaches a server.
 async fn client(dc1: &TestCluster, flags: &[&str]) -> Server {
     let client = dc1.client_with("c1", 19, flags);
-    within(async || !client.leader().await.is_empty()).await;
+    wait_until(async || !client.leader().await.is_empty()).await;
     client
 }
 
@@ -73,11 +73,11 @@ fn summary(answer: &Answer) -> String {
 }
 
 /// Sends a DNS query and summarises the response.
-async fn told(agent: &Server, question: &str) -> String {
-    summary(&agent.ask(question).await)
+async fn query_summary(agent: &Server, question: &str) -> String {
+    summary(&agent.query(question).await)
 }
 
 /// Sends a read that must fail, and returns the error message.
-async fn refusal(agent: &Server, path: &str) -> String {
+async fn read_error(agent: &Server, path: &str) -> String {
     agent.get(path).await.unwrap_err().to_string()
 }

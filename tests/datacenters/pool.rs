@@ -3,13 +3,13 @@
 use hyper::Method;
 
 use super::*;
-use crate::support::front::Authority;
+use crate::support::proxy::TestCa;
 
 const KEYS: [&str; 2] = ["cg8StVXbQJ0gPvMd9o7yrg==", "AAECAwQFBgcICQoLDA0ODw=="];
 const KEYRING: &str = "/v1/operator/keyring";
 
 #[tokio::test]
-async fn a_namesake_is_refused_and_a_dead_datacenter_can_be_dismissed() {
+async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_removed() {
     let (dc1, mut dc2, twin) = tokio::join!(
         datacenter(1, 1, &[]),
         datacenter(2, 1, &[]),
@@ -17,20 +17,20 @@ async fn a_namesake_is_refused_and_a_dead_datacenter_can_be_dismissed() {
     );
     let server = &dc1.servers[0];
     let path = format!("/v1/agent/join/{}?wan=1", twin.servers[0].ip);
-    let refused = server
+    let error = server
         .put(&path, &Value::Null)
         .await
         .unwrap_err()
         .to_string();
     assert!(
-        refused.contains("the name of this datacenter, 'dc1': 's31.dc1' at"),
-        "{refused}"
+        error.contains("the name of this datacenter, 'dc1': 's31.dc1' at"),
+        "{error}"
     );
 
     join(&[&dc1, &dc2]).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     assert_eq!(
-        told(server, "web.service.dc2.consul A").await,
+        query_summary(server, "web.service.dc2.consul A").await,
         "NOERROR 10.2.0.1"
     );
     dc2.servers[0].kill();
@@ -38,13 +38,15 @@ async fn a_namesake_is_refused_and_a_dead_datacenter_can_be_dismissed() {
         .put("/v1/agent/force-leave/s21.dc2?wan=1&prune=1", &Value::Null)
         .await
         .unwrap();
-    within(async || server.get("/v1/catalog/datacenters").await.unwrap() == json!(["dc1"])).await;
-    within(async || told(server, "web.service.dc2.consul A").await == "NXDOMAIN").await;
-    within(async || server.figure("herald_views_foreign").await == Some(0)).await;
+    wait_until(async || server.get("/v1/catalog/datacenters").await.unwrap() == json!(["dc1"]))
+        .await;
+    wait_until(async || query_summary(server, "web.service.dc2.consul A").await == "NXDOMAIN")
+        .await;
+    wait_until(async || server.metric("herald_views_foreign").await == Some(0)).await;
 }
 
 /// Starts two datacenters with encrypted gossip, and with certificates if there is an `authority`.
-async fn encrypted(authority: Option<&Authority>) -> [TestCluster; 2] {
+async fn encrypted(authority: Option<&TestCa>) -> [TestCluster; 2] {
     let start = async |number: u8| {
         let name = format!("server.dc{number}.consul");
         let tls = authority.map(|authority| {
@@ -77,8 +79,8 @@ async fn pools(server: &Server) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn keys_reach_another_datacenter_over_verified_certificates() {
-    let authority = Authority::new();
+async fn keys_reach_a_remote_datacenter_over_verified_tls() {
+    let authority = TestCa::new();
     let [dc1, dc2] = encrypted(Some(&authority)).await;
     let server = &dc1.servers[0];
     server
@@ -91,7 +93,7 @@ async fn keys_reach_another_datacenter_over_verified_certificates() {
 }
 
 #[tokio::test]
-async fn without_certificates_the_other_datacenter_is_one_line() {
+async fn without_tls_keyring_operations_skip_remote_datacenters() {
     let [dc1, dc2] = encrypted(None).await;
     let installed = dc1.servers[0]
         .http()

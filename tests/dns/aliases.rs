@@ -18,7 +18,7 @@ use herald_testkit::Directory;
 use crate::support::agent::TestAgent;
 use crate::support::http::{get, request};
 use crate::support::recursor::{
-    DAY, addresses, asks, delayed, denial, query, receive, scripted, send,
+    DAY, addresses, delayed, name_starts_with, nxdomain, query, receive, scripted, send,
 };
 
 const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80\n\
@@ -32,7 +32,7 @@ async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
     (1..40).for_each(|link| writeln!(zone, "c{link} CNAME c{}", link - 1).unwrap());
     zones.write("corp.zone", &zone);
     config["zones_dir"] = json!(zones.0);
-    let agent = TestAgent::with(&config.to_string()).await;
+    let agent = TestAgent::with_config(&config.to_string()).await;
     for (name, host) in [("web", "10.0.0.1")].iter().chain(hosts) {
         agent
             .register(json!({"Name": name, "Address": host, "Port": 80}))
@@ -66,14 +66,14 @@ async fn assert_answers(agent: &TestAgent, cases: &[(&str, &str)]) {
             (Transport::Udp, plain.clone().with_edns(1232)),
             (Transport::Tcp, plain),
         ] {
-            let answer = agent.ask_as(transport, question).await;
+            let answer = agent.query_over(transport, question).await;
             assert_eq!(summary(&answer), *expected, "{answer}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_static_alias_leads_into_the_catalog() {
+async fn static_cname_resolves_into_the_catalog() {
     let agent = agent(json!({}), &[("ring", "ring.corp")]).await;
     let cases = [
         ("svc.corp A", "NOERROR 1 10.0.0.1"),
@@ -86,7 +86,7 @@ async fn a_static_alias_leads_into_the_catalog() {
         ("out.corp A", "NOERROR 1"),
     ];
     assert_answers(&agent, &cases).await;
-    let answer = agent.ask("svc.corp SRV").await;
+    let answer = agent.query("svc.corp SRV").await;
     assert!(answer.message.authoritative && answer.glue(&answer.targets()[0]).is_some());
     let explained = get(agent.http_address(), "/v1/dns/explain?name=svc.corp").await;
     assert!(explained.text().contains("10.0.0.1"));
@@ -94,7 +94,7 @@ async fn a_static_alias_leads_into_the_catalog() {
 }
 
 #[tokio::test]
-async fn a_host_name_of_the_catalog_leads_to_any_source() {
+async fn catalog_host_name_resolves_through_any_source() {
     let hosts = [
         ("static", "www.corp"),
         ("query", "web.query.consul"),
@@ -125,20 +125,20 @@ async fn a_host_name_of_the_catalog_leads_to_any_source() {
 }
 
 #[tokio::test]
-async fn the_srv_target_of_a_node_with_a_host_name_is_that_name() {
+async fn srv_target_is_the_nodes_host_name() {
     let agent = agent(json!({}), &[]).await;
     for (name, address) in [("db", ""), ("own", "own.service.consul")] {
         let service = json!({"Service": name, "Address": address, "Port": 1});
         let node = json!({"Node": "ext", "Address": "www.corp", "Service": service});
         agent.register_in_catalog(node).await;
-        let answer = agent.ask(&format!("{name}.service.consul SRV")).await;
+        let answer = agent.query(&format!("{name}.service.consul SRV")).await;
         assert_eq!(answer.data(), ["1 1 1 www.corp."]);
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_long_chain_is_whole_or_fails() {
+async fn long_cname_chain_resolves_completely_or_fails() {
     let agent = agent(json!({}), &[]).await;
     let cases = [
         ("c9.corp A", "NOERROR 10 192.0.2.80"),
@@ -146,15 +146,18 @@ async fn a_long_chain_is_whole_or_fails() {
     ];
     assert_answers(&agent, &cases).await;
     // 31 aliases leave no room for the address in 512 bytes.
-    let cut = agent
-        .ask_as(Transport::Udp, "c30.corp A".parse().unwrap())
+    let truncated = agent
+        .query_over(Transport::Udp, "c30.corp A".parse().unwrap())
         .await;
-    assert!(cut.message.truncation && cut.octets <= 512, "{cut}");
+    assert!(
+        truncated.message.truncation && truncated.bytes <= 512,
+        "{truncated}"
+    );
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn the_limits_of_a_service_hold_behind_an_alias() {
+async fn service_record_limits_apply_behind_a_cname() {
     let agent = agent(json!({}), &[]).await;
     for host in 1..=40 {
         let service =
@@ -167,7 +170,7 @@ async fn the_limits_of_a_service_hold_behind_an_alias() {
         (Transport::Udp, plain.clone().with_edns(512), 27),
         (Transport::Tcp, plain, 40),
     ] {
-        let answer = agent.ask_as(transport, question).await;
+        let answer = agent.query_over(transport, question).await;
         assert_eq!(
             (answer.data().len(), answer.message.truncation),
             (records, false)
@@ -177,14 +180,14 @@ async fn the_limits_of_a_service_hold_behind_an_alias() {
 }
 
 #[tokio::test]
-async fn chains_lead_to_the_recursors_and_back() {
+async fn cname_chains_cross_to_recursors_and_back() {
     let recursor = scripted(|query| {
-        if asks(query, "www.") {
+        if name_starts_with(query, "www.") {
             return Some(addresses(query, &["192.0.2.7"]));
         }
         // A public zone points into the catalog's domain, which the recursor reports as
         // nonexistent.
-        let mut response = denial(query);
+        let mut response = nxdomain(query);
         let target = RData::CNAME(CNAME("web.service.consul.".parse().unwrap()));
         response.add_answer(Record::from_rdata(
             query.queries[0].name.clone(),
@@ -205,35 +208,35 @@ async fn chains_lead_to_the_recursors_and_back() {
 }
 
 #[tokio::test]
-async fn an_alias_waits_for_a_slow_recursor_and_past_a_dead_one() {
+async fn cname_resolution_survives_slow_and_dead_recursors() {
     let respond = |query: &_| Some(addresses(query, &["192.0.2.7"]));
     let slow = vec![delayed(Duration::from_millis(1_300), respond).await];
     let dead_first = vec![scripted(|_| None).await, scripted(respond).await];
     for recursors in [slow, dead_first] {
         let agent = with_recursors(&recursors, "2s").await;
-        let answer = agent.ask_as(Transport::Tcp, "db.service.consul A".parse().unwrap());
+        let answer = agent.query_over(Transport::Tcp, "db.service.consul A".parse().unwrap());
         assert_eq!(summary(&answer.await), "NOERROR 1 192.0.2.7");
         agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn an_alias_whose_target_is_not_answered_is_servfail() {
+async fn cname_with_unresolvable_target_is_servfail() {
     // The first case hits the recursor timeout, the second the timeout of the whole chain.
     for timeout in ["100ms", "60s"] {
         let agent = with_recursors(&[scripted(|_| None).await], timeout).await;
-        let answer = agent.ask("db.service.consul A").await;
+        let answer = agent.query("db.service.consul A").await;
         assert_eq!(summary(&answer), "SERVFAIL 0");
         let errors = dig::extended_errors(answer.message.edns.as_ref().unwrap());
         assert_eq!(errors, [(22, String::new())]);
-        let alias = agent.ask("db.service.consul CNAME").await;
+        let alias = agent.query("db.service.consul CNAME").await;
         assert_eq!(alias.code(), ResponseCode::NoError);
         agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_static_alias_that_waits_lets_later_queries_over_tcp_pass() {
+async fn pending_cname_does_not_block_later_tcp_queries() {
     let agent = with_recursors(&[scripted(|_| None).await], "60s").await;
     let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
     for name in ["out.corp.", "web.service.consul."] {

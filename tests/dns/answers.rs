@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use herald::agent::StartError;
 use herald_client::Transport;
-use herald_client::dns::{Answer, Question, ask, ask_pipelined};
+use herald_client::dns::{Answer, Question, send_pipelined, send_query};
 
-use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;
 
 /// Registers three passing instances of `web` on 10.0.0.1 to 10.0.0.3, ports 8001 to 8003.
@@ -47,11 +47,11 @@ fn is_nodata(answer: &Answer) -> bool {
 }
 
 #[tokio::test]
-async fn a_registration_is_answered_in_the_same_instant() {
+async fn registration_is_visible_in_dns_immediately() {
     let agent = TestAgent::start().await;
-    assert!(is_nxdomain(&agent.ask("web.service.consul SRV").await));
+    assert!(is_nxdomain(&agent.query("web.service.consul SRV").await));
     register_web(&agent).await;
-    let answer = agent.ask("web.service.consul SRV").await;
+    let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8001, 8002, 8003]);
     assert!(answer.message.metadata.authoritative);
     for target in answer.targets() {
@@ -61,9 +61,9 @@ async fn a_registration_is_answered_in_the_same_instant() {
             "{target}"
         );
     }
-    let answer = agent.ask("v1.web.service.dc1.consul A").await;
+    let answer = agent.query("v1.web.service.dc1.consul A").await;
     assert_eq!(answer.data(), ["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
-    let answer = agent.ask("_web._tcp.service.consul SRV").await;
+    let answer = agent.query("_web._tcp.service.consul SRV").await;
     assert_eq!(answer.ports(), [8001, 8002, 8003]);
     agent.stop().await;
 }
@@ -75,12 +75,12 @@ async fn a_failing_instance_leaves_the_answer_and_comes_back() {
     agent
         .put("/v1/agent/check/fail/service:web-1", Value::Null)
         .await;
-    let answer = agent.ask("web.service.consul SRV").await;
+    let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
     agent
         .put("/v1/agent/check/warn/service:web-1", Value::Null)
         .await;
-    let answer = agent.ask("web.service.consul SRV").await;
+    let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(
         answer.ports(),
         [8001, 8002, 8003],
@@ -89,28 +89,28 @@ async fn a_failing_instance_leaves_the_answer_and_comes_back() {
     agent
         .put("/v1/agent/maintenance?enable=true", Value::Null)
         .await;
-    let answer = agent.ask("web.service.consul SRV").await;
+    let answer = agent.query("web.service.consul SRV").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
     agent
         .put("/v1/agent/maintenance?enable=false", Value::Null)
         .await;
-    let answer = agent.ask("web.service.consul SRV").await;
+    let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports().len(), 3);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_check_that_is_not_renewed_takes_its_instance_away() {
+async fn expired_ttl_check_removes_its_instance() {
     let agent = TestAgent::start().await;
     let check = json!({"TTL": "200ms", "Status": "passing"});
     agent
         .register(json!({"Name": "web", "Port": 80, "Check": check}))
         .await;
-    eventually(async || is_nodata(&agent.ask("web.service.consul SRV").await)).await;
+    eventually(async || is_nodata(&agent.query("web.service.consul SRV").await)).await;
     agent
         .put("/v1/agent/service/deregister/web", Value::Null)
         .await;
-    assert!(is_nxdomain(&agent.ask("web.service.consul SRV").await));
+    assert!(is_nxdomain(&agent.query("web.service.consul SRV").await));
     agent.stop().await;
 }
 
@@ -119,19 +119,19 @@ async fn ipv6_addresses_are_answered_as_aaaa() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
     assert_eq!(
-        agent.ask("db.service.consul AAAA").await.data(),
+        agent.query("db.service.consul AAAA").await.data(),
         ["2001:db8::2"]
     );
     assert_eq!(
-        agent.ask("dual.node.consul AAAA").await.data(),
+        agent.query("dual.node.consul AAAA").await.data(),
         ["2001:db8::1"]
     );
-    let answer = agent.ask("db.service.consul A").await;
+    let answer = agent.query("db.service.consul A").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
-    let answer = agent.ask("db.service.consul SRV").await;
+    let answer = agent.query("db.service.consul SRV").await;
     let target = answer.targets().first().unwrap().to_ascii();
     assert_eq!(target, "20010db8000000000000000000000002.addr.dc1.consul.");
-    let address = agent.ask(&format!("{target} AAAA")).await;
+    let address = agent.query(&format!("{target} AAAA")).await;
     assert_eq!(address.data(), ["2001:db8::2"]);
     agent.stop().await;
 }
@@ -140,23 +140,23 @@ async fn ipv6_addresses_are_answered_as_aaaa() {
 async fn node_metadata_is_answered_as_txt() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
-    let answer = agent.ask("dual.node.consul TXT").await;
+    let answer = agent.query("dual.node.consul TXT").await;
     assert_eq!(answer.data(), [r#""key`==a\"b""#, r#""rack=7""#]);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn addresses_are_answered_with_their_names() {
+async fn ptr_queries_return_node_and_service_names() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
     register_web(&agent).await;
-    let answer = agent.ask("2.0.0.10.in-addr.arpa PTR").await;
+    let answer = agent.query("2.0.0.10.in-addr.arpa PTR").await;
     assert_eq!(answer.data(), ["web.service.dc1.consul."]);
     let name = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2.ip6.arpa";
-    let answer = agent.ask(&format!("{name} PTR")).await;
+    let answer = agent.query(&format!("{name} PTR")).await;
     assert_eq!(answer.data(), ["dual.node.dc1.consul."]);
-    assert!(is_nxdomain(&agent.ask("9.0.0.10.in-addr.arpa PTR").await));
-    let answer = agent.ask("2.0.0.10.in-addr.arpa A").await;
+    assert!(is_nxdomain(&agent.query("9.0.0.10.in-addr.arpa PTR").await));
+    let answer = agent.query("2.0.0.10.in-addr.arpa A").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
     agent.stop().await;
 }
@@ -174,7 +174,7 @@ mod rfc2308 {
             "x.web.service.consul SRV",
             "web.service.dc9.consul SRV",
         ] {
-            let answer = agent.ask(question).await;
+            let answer = agent.query(question).await;
             assert!(
                 is_nxdomain(&answer) && answer.has_soa(),
                 "{question}: {answer}"
@@ -185,7 +185,7 @@ mod rfc2308 {
             "web.service.consul MX",
             "n1.node.consul SRV",
         ] {
-            let answer = agent.ask(question).await;
+            let answer = agent.query(question).await;
             assert!(
                 is_nodata(&answer) && answer.has_soa(),
                 "{question}: {answer}"
@@ -209,57 +209,57 @@ mod rfc8020 {
             "dc1.consul",
             "service.dc1.consul",
         ] {
-            let answer = agent.ask(&format!("{name} A")).await;
+            let answer = agent.query(&format!("{name} A")).await;
             assert!(is_nodata(&answer) && answer.has_soa(), "{name}: {answer}");
         }
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn a_name_that_means_nothing_does_not_exist() {
-        let agent = TestAgent::with(r#"{"alt_domain": "alt.inner.consul"}"#).await;
+    async fn unrecognised_name_is_nxdomain() {
+        let agent = TestAgent::with_config(r#"{"alt_domain": "alt.inner.consul"}"#).await;
         register_web(&agent).await;
         for name in ["web", "web.dc1", "a.b.c", "web.dc", "addr.web", "ns.dc1"] {
-            let answer = agent.ask(&format!("{name}.consul A")).await;
+            let answer = agent.query(&format!("{name}.consul A")).await;
             assert!(is_nxdomain(&answer), "{answer}");
             assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
         }
-        assert!(is_nodata(&agent.ask("inner.consul A").await));
-        let answer = agent.ask("0a000001.addr.web.consul AAAA").await;
+        assert!(is_nodata(&agent.query("inner.consul A").await));
+        let answer = agent.query("0a000001.addr.web.consul AAAA").await;
         assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn a_client_agent_without_servers_still_ends_no_search_list() {
-        let server = TestAgent::settled().await;
+    async fn client_without_servers_returns_nxdomain_for_search_list_names() {
+        let server = TestAgent::start_registered().await;
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
-        eventually(async || !client.ask("n1.node.consul A").await.data().is_empty()).await;
-        eventually(async || is_nxdomain(&client.ask("web.consul A").await)).await;
+        eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
+        eventually(async || is_nxdomain(&client.query("web.consul A").await)).await;
         server.stop().await;
         // Once the datacenter list is too stale, names in unknown datacenters return SERVFAIL.
         let unknown = "web.service.dc9.consul A";
-        eventually(async || client.ask(unknown).await.code() == ResponseCode::ServFail).await;
-        assert!(is_nxdomain(&client.ask("web.consul A").await));
+        eventually(async || client.query(unknown).await.code() == ResponseCode::ServFail).await;
+        assert!(is_nxdomain(&client.query("web.consul A").await));
         client.stop().await;
     }
 
     #[tokio::test]
-    async fn a_search_list_goes_on_at_a_client_agent_that_never_listed_the_datacenters() {
-        let server = TestAgent::settled().await;
+    async fn search_list_name_is_nxdomain_on_client_that_never_listed_datacenters() {
+        let server = TestAgent::start_registered().await;
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
-        eventually(async || !client.ask("n1.node.consul A").await.data().is_empty()).await;
+        eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
         server.stop().await;
-        assert!(is_nxdomain(&client.ask("web.consul A").await));
+        assert!(is_nxdomain(&client.query("web.consul A").await));
         client.stop().await;
     }
 }
 
 #[tokio::test]
 async fn the_label_dc_may_follow_the_datacenter() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     register_web(&agent).await;
     for (question, records) in [
         ("web.service.dc1.dc.consul A", 3),
@@ -270,32 +270,34 @@ async fn the_label_dc_may_follow_the_datacenter() {
         ("dc1.dc.consul A", 0),
         ("dc.consul A", 0),
     ] {
-        let answer = agent.ask(question).await;
+        let answer = agent.query(question).await;
         let found = (answer.code(), answer.data().len());
         assert_eq!(found, (ResponseCode::NoError, records), "{answer}");
     }
-    assert!(is_nxdomain(&agent.ask("web.service.dc9.dc.consul A").await));
+    assert!(is_nxdomain(
+        &agent.query("web.service.dc9.dc.consul A").await
+    ));
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn the_apex_has_soa_and_ns_and_every_ns_resolves() {
     let agent = TestAgent::start().await;
-    eventually(async || !agent.ask("consul NS").await.data().is_empty()).await;
-    let soa = agent.ask("consul SOA").await.data();
+    eventually(async || !agent.query("consul NS").await.data().is_empty()).await;
+    let soa = agent.query("consul SOA").await.data();
     assert!(
         soa.first()
             .unwrap()
             .starts_with("ns.consul. hostmaster.consul. "),
         "{soa:?}"
     );
-    let servers = agent.ask("consul NS").await.data();
+    let servers = agent.query("consul NS").await.data();
     assert_eq!(servers, ["n1.node.dc1.consul."]);
     assert_eq!(
-        agent.ask("n1.node.dc1.consul A").await.data(),
+        agent.query("n1.node.dc1.consul A").await.data(),
         ["127.0.0.1"]
     );
-    assert!(!agent.ask("ns.consul A").await.data().is_empty());
+    assert!(!agent.query("ns.consul A").await.data().is_empty());
     agent.stop().await;
 }
 
@@ -303,7 +305,7 @@ async fn the_apex_has_soa_and_ns_and_every_ns_resolves() {
 async fn names_outside_the_zone_are_refused() {
     let agent = TestAgent::start().await;
     for question in ["example.com A", ". NS", "xconsul A"] {
-        let answer = agent.ask(question).await;
+        let answer = agent.query(question).await;
         assert_eq!(answer.code(), ResponseCode::Refused, "{question}");
         assert!(!answer.message.metadata.authoritative);
     }
@@ -314,7 +316,7 @@ async fn names_outside_the_zone_are_refused() {
 async fn the_questions_letter_case_is_echoed() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
-    let answer = agent.ask("WeB.sErViCe.CONSUL A").await;
+    let answer = agent.query("WeB.sErViCe.CONSUL A").await;
     assert_eq!(
         answer.message.queries[0].name.to_ascii(),
         "WeB.sErViCe.CONSUL."
@@ -327,7 +329,7 @@ mod rfc6891 {
     use super::*;
 
     #[tokio::test]
-    async fn answers_fit_what_the_client_offers_to_the_octet() {
+    async fn responses_never_exceed_the_edns_size() {
         let agent = TestAgent::start().await;
         for number in 1..=60 {
             agent
@@ -337,13 +339,13 @@ mod rfc6891 {
                 .await;
         }
         let mut before = 0;
-        for octets in [512, 513, 600, 1024, 1232, 4096] {
-            let question = plain("big.service.consul SRV").with_edns(octets);
-            let answer = agent.ask_as(Transport::Udp, question).await;
+        for bytes in [512, 513, 600, 1024, 1232, 4096] {
+            let question = plain("big.service.consul SRV").with_edns(bytes);
+            let answer = agent.query_over(Transport::Udp, question).await;
             assert!(
-                answer.octets <= usize::from(octets),
-                "{} in {octets}",
-                answer.octets
+                answer.bytes <= usize::from(bytes),
+                "{} in {bytes}",
+                answer.bytes
             );
             assert!(answer.message.edns.is_some());
             let count = answer.ports().len();
@@ -351,14 +353,14 @@ mod rfc6891 {
             before = count;
         }
         let answer = agent
-            .ask_as(Transport::Tcp, plain("big.service.consul SRV"))
+            .query_over(Transport::Tcp, plain("big.service.consul SRV"))
             .await;
         assert_eq!(answer.ports().len(), 60);
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn a_client_without_edns_gets_three_answers_in_512_octets_and_no_opt() {
+    async fn a_client_without_edns_gets_three_answers_in_512_bytes_and_no_opt() {
         let agent = TestAgent::start().await;
         for number in 1..=10 {
             agent
@@ -366,25 +368,25 @@ mod rfc6891 {
                 .await;
         }
         let answer = agent
-            .ask_as(Transport::Udp, plain("many.service.consul SRV"))
+            .query_over(Transport::Udp, plain("many.service.consul SRV"))
             .await;
         assert_eq!(answer.ports().len(), 3);
-        assert!(answer.octets <= 512 && answer.message.edns.is_none());
+        assert!(answer.bytes <= 512 && answer.message.edns.is_none());
         assert!(!answer.message.metadata.truncation, "as HAProxy needs it");
         agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn tc_is_set_where_asked_for() {
-    let agent = TestAgent::with(r#"{"dns_config": {"enable_truncate": true}}"#).await;
+async fn enable_truncate_sets_the_tc_bit() {
+    let agent = TestAgent::with_config(r#"{"dns_config": {"enable_truncate": true}}"#).await;
     for number in 1..=10 {
         agent
             .register(json!({"ID": format!("w{number}"), "Name": "many", "Port": number}))
             .await;
     }
     let answer = agent
-        .ask_as(Transport::Udp, plain("many.service.consul SRV"))
+        .query_over(Transport::Udp, plain("many.service.consul SRV"))
         .await;
     assert!(answer.message.metadata.truncation);
     agent.stop().await;
@@ -403,7 +405,9 @@ async fn pipelined_questions_over_tcp_are_all_answered() {
             ))
         })
         .collect();
-    let answers = ask_pipelined(agent.dns(), &questions, LIMIT).await.unwrap();
+    let answers = send_pipelined(agent.dns(), &questions, TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(answers.len(), questions.len());
     for (number, answer) in answers.iter().enumerate() {
         let kind = answer.message.queries[0].query_type.to_string();
@@ -419,67 +423,71 @@ async fn pipelined_questions_over_tcp_are_all_answered() {
 }
 
 #[tokio::test]
-async fn options_of_dns_config_reach_the_answers() {
-    let agent = TestAgent::with(
+async fn dns_config_settings_affect_responses() {
+    let agent = TestAgent::with_config(
         r#"{"domain": "one.example", "alt_domain": "two.example", "dns_config": {
             "node_ttl": "11s", "service_ttl": {"*": "5s", "web": "23s"}, "only_passing": true,
             "a_record_limit": 1, "soa": {"min_ttl": 7}}}"#,
     )
     .await;
     register_web(&agent).await;
-    let answer = agent.ask("web.service.one.example A").await;
+    let answer = agent.query("web.service.one.example A").await;
     assert_eq!(
         (answer.data().len(), answer.message.answers[0].ttl),
         (1, 23)
     );
-    let answer = agent.ask("n1.node.two.example A").await;
+    let answer = agent.query("n1.node.two.example A").await;
     assert_eq!(answer.message.answers[0].ttl, 11);
-    let answer = agent.ask("none.service.two.example A").await;
+    let answer = agent.query("none.service.two.example A").await;
     let soa = answer.message.authorities.first().unwrap();
     let owner = soa.name.to_ascii();
     assert_eq!((soa.ttl, &*owner), (7, "service.two.example."));
     agent
         .put("/v1/agent/check/warn/service:web-1", Value::Null)
         .await;
-    let answer = agent.ask("web.service.one.example SRV").await;
+    let answer = agent.query("web.service.one.example SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
     assert_eq!(
-        agent.ask("web.service.consul A").await.code(),
+        agent.query("web.service.consul A").await.code(),
         ResponseCode::Refused
     );
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn on_a_wildcard_address_replies_leave_from_the_address_that_was_asked() {
-    let agent = TestAgent::with(r#"{"addresses": {"dns": "0.0.0.0"}}"#).await;
+async fn wildcard_listener_replies_from_the_queried_address() {
+    let agent = TestAgent::with_config(r#"{"addresses": {"dns": "0.0.0.0"}}"#).await;
     register_web(&agent).await;
     // The client is connected to 127.0.0.5, so it sees no answer from any other address.
     let server = SocketAddr::from(([127, 0, 0, 5], agent.dns().port()));
     for transport in [Transport::Udp, Transport::Tcp] {
         let question = plain("web.service.consul A");
-        let answer = ask(server, transport, &question, LIMIT).await.unwrap();
+        let answer = send_query(server, transport, &question, TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(answer.data().len(), 3);
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn several_addresses_are_listened_on() {
-    let agent = TestAgent::with(r#"{"addresses": {"dns": "127.0.0.1 127.0.0.7"}}"#).await;
+async fn dns_listens_on_several_addresses() {
+    let agent = TestAgent::with_config(r#"{"addresses": {"dns": "127.0.0.1 127.0.0.7"}}"#).await;
     register_web(&agent).await;
     let server = SocketAddr::from(([127, 0, 0, 7], agent.dns().port()));
     let question = plain("web.service.consul A");
-    let answer = ask(server, Transport::Udp, &question, LIMIT).await.unwrap();
+    let answer = send_query(server, Transport::Udp, &question, TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(answer.data().len(), 3);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_second_agent_on_the_port_fails_and_names_it() {
+async fn port_conflict_error_names_the_address() {
     let first = TestAgent::start().await;
     let port = first.dns().port();
-    let second = TestAgent::try_with(&format!("{{\"ports\": {{\"dns\": {port}}}}}")).await;
+    let second = TestAgent::try_with_config(&format!("{{\"ports\": {{\"dns\": {port}}}}}")).await;
     let Err(error) = second else {
         panic!("two agents on one port")
     };
@@ -491,7 +499,7 @@ async fn a_second_agent_on_the_port_fails_and_names_it() {
     );
     // The first agent is unaffected.
     register_web(&first).await;
-    assert_eq!(first.ask("web.service.consul A").await.data().len(), 3);
+    assert_eq!(first.query("web.service.consul A").await.data().len(), 3);
     first.stop().await;
 }
 
@@ -504,19 +512,19 @@ async fn static_zones_are_answered_beside_the_catalog() {
          @ IN NS ns.corp.example.\nns IN A 192.0.2.1\nmail IN A 192.0.2.25\n",
     );
     let path = zones.0.display();
-    let agent = TestAgent::with(&format!("{{\"zones_dir\": \"{path}\"}}")).await;
+    let agent = TestAgent::with_config(&format!("{{\"zones_dir\": \"{path}\"}}")).await;
     register_web(&agent).await;
     assert_eq!(
-        agent.ask("mail.corp.example A").await.data(),
+        agent.query("mail.corp.example A").await.data(),
         ["192.0.2.25"]
     );
-    assert_eq!(agent.ask("web.service.consul A").await.data().len(), 3);
+    assert_eq!(agent.query("web.service.consul A").await.data().len(), 3);
     agent.stop().await;
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn workers_rank_above_the_other_threads_where_the_system_allows_it() {
+async fn workers_get_higher_priority_where_permitted() {
     let niceness = |task: std::path::PathBuf| {
         let stat = std::fs::read_to_string(task.join("stat")).ok()?;
         let (name, fields) = stat.rsplit_once(')')?;
@@ -533,7 +541,7 @@ async fn workers_rank_above_the_other_threads_where_the_system_allows_it() {
         own
     };
     // No other agent in this process uses this priority.
-    let agent = TestAgent::with(r#"{"dns_config": {"worker_priority": 3}}"#).await;
+    let agent = TestAgent::with_config(r#"{"dns_config": {"worker_priority": 3}}"#).await;
     eventually(async || {
         let mut tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
         tasks.any(|task| niceness(task.path()) == Some((true, expected)))

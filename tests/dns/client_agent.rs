@@ -20,12 +20,12 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Self {
-        Self::with(json!({})).await
+        Self::with_dns_config(json!({})).await
     }
 
     /// Starts both agents, with this `dns_config` on the client.
-    async fn with(dns_config: Value) -> Self {
-        let server = TestAgent::settled().await;
+    async fn with_dns_config(dns_config: Value) -> Self {
+        let server = TestAgent::start_registered().await;
         let content = json!({"server": false, "dns_config": dns_config}).to_string();
         let client = TestAgent::try_named("c1", &content).await;
         let client = client.expect("the client agent starts");
@@ -33,7 +33,7 @@ impl Pair {
         let joined = put(client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
         // Wait for the client's own node, which appears last.
-        eventually(async || client.ask("c1.node.consul A").await.data().len() == 1).await;
+        eventually(async || client.query("c1.node.consul A").await.data().len() == 1).await;
         Self { server, client }
     }
 
@@ -44,17 +44,17 @@ impl Pair {
 
     /// Queries the client and returns the sorted record data.
     async fn data(&self, question: &str) -> Vec<String> {
-        let mut data = self.client.ask(question).await.data();
+        let mut data = self.client.query(question).await.data();
         data.sort();
         data
     }
 
-    async fn sees(&self, question: &str, expected: &[&str]) {
+    async fn wait_for_records(&self, question: &str, expected: &[&str]) {
         eventually(async || self.data(question).await == expected).await;
     }
 
     /// Returns the value of one of the client's metrics.
-    async fn figure(&self, name: &str) -> f64 {
+    async fn metric(&self, name: &str) -> f64 {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = get(self.client.http_address(), path).await.text();
         let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -80,7 +80,7 @@ fn errors(answer: &Answer) -> Vec<u16> {
 }
 
 #[tokio::test]
-async fn the_first_question_for_any_name_is_answered_as_by_the_server() {
+async fn first_query_for_any_name_matches_the_servers_response() {
     let pair = Pair::start().await;
     let web = json!({"ID": "w1", "Service": "web", "Port": 80, "Tags": ["v1.0", "blue"]});
     pair.register("web1", "10.0.0.1", web).await;
@@ -123,13 +123,13 @@ async fn the_first_question_for_any_name_is_answered_as_by_the_server() {
         "consul NS",
         "consul.service.consul SRV",
     ] {
-        let expected = pair.server.ask(question).await;
-        let found = pair.client.ask(question).await;
+        let expected = pair.server.query(question).await;
+        let found = pair.client.query(question).await;
         assert_eq!(code(&found), code(&expected), "{question}");
         assert_eq!(errors(&found), errors(&expected), "{question}");
         let glue = |answer: &Answer| answer.message.additionals.len();
         assert_eq!(glue(&found), glue(&expected), "{question}");
-        let shown = |answer: &Answer| {
+        let comparable = |answer: &Answer| {
             // The SOA serial is a timestamp, so compare only the record count.
             let data = answer.data();
             let mut data: Vec<_> = if question.ends_with("SOA") {
@@ -140,49 +140,50 @@ async fn the_first_question_for_any_name_is_answered_as_by_the_server() {
             data.sort();
             data
         };
-        assert_eq!(shown(&found), shown(&expected), "{question}");
+        assert_eq!(comparable(&found), comparable(&expected), "{question}");
         assert_eq!(found.has_soa(), expected.has_soa(), "{question}");
     }
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn many_who_ask_first_make_one_read() {
+async fn concurrent_first_queries_share_one_read() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
-    let before = pair.figure("herald_views_reads_total").await;
-    let asked = (0..100).map(|_| pair.client.ask("web.service.consul A"));
-    for answer in join_all(asked).await {
+    let before = pair.metric("herald_views_reads_total").await;
+    let queries = (0..100).map(|_| pair.client.query("web.service.consul A"));
+    for answer in join_all(queries).await {
         assert_eq!(answer.data(), ["10.0.0.1"]);
     }
-    let after = pair.figure("herald_views_reads_total").await;
+    let after = pair.metric("herald_views_reads_total").await;
     assert!((after - before - 1.0).abs() < 0.1, "{before} {after}");
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn changes_at_the_server_are_seen() {
+async fn client_sees_changes_made_at_the_server() {
     let pair = Pair::start().await;
     let question = "web.service.consul A";
-    assert_eq!(code(&pair.client.ask(question).await), "NXDOMAIN");
+    assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
-    pair.sees(question, &["10.0.0.1"]).await;
+    pair.wait_for_records(question, &["10.0.0.1"]).await;
     pair.register("web2", "10.0.0.2", json!({"Service": "web"}))
         .await;
-    pair.sees(question, &["10.0.0.1", "10.0.0.2"]).await;
+    pair.wait_for_records(question, &["10.0.0.1", "10.0.0.2"])
+        .await;
     let check = json!({"Node": "web1", "Address": "10.0.0.1",
         "Check": {"Name": "up", "ServiceID": "web", "Status": "critical"}});
     pair.server.register_in_catalog(check).await;
-    pair.sees(question, &["10.0.0.2"]).await;
+    pair.wait_for_records(question, &["10.0.0.2"]).await;
     let moved = json!({"Node": "web2", "Address": "10.0.0.3"});
     pair.server.register_in_catalog(moved).await;
-    pair.sees(question, &["10.0.0.3"]).await;
+    pair.wait_for_records(question, &["10.0.0.3"]).await;
     let gone = json!({"Node": "web2"});
     pair.server.put("/v1/catalog/deregister", gone).await;
-    pair.sees(question, &[]).await;
-    let answer = pair.client.ask(question).await;
+    pair.wait_for_records(question, &[]).await;
+    let answer = pair.client.query(question).await;
     assert_eq!(
         (code(&answer).as_str(), errors(&answer)),
         ("NOERROR", vec![0])
@@ -190,12 +191,12 @@ async fn changes_at_the_server_are_seen() {
     pair.server
         .put("/v1/catalog/deregister", json!({"Node": "web1"}))
         .await;
-    eventually(async || code(&pair.client.ask(question).await) == "NXDOMAIN").await;
+    eventually(async || code(&pair.client.query(question).await) == "NXDOMAIN").await;
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
+async fn cached_names_are_served_stale_without_servers() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": 80}))
         .await;
@@ -205,7 +206,7 @@ async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
         "web1.node.consul A",
     ] {
         assert_eq!(
-            pair.client.ask(question).await.data().len(),
+            pair.client.query(question).await.data().len(),
             1,
             "{question}"
         );
@@ -213,7 +214,7 @@ async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
     let Pair { server, client } = pair;
     server.stop().await;
     eventually(async || {
-        let answer = client.ask("web.service.consul A").await;
+        let answer = client.query("web.service.consul A").await;
         assert_eq!(answer.data(), ["10.0.0.1"]);
         errors(&answer) == [3]
     })
@@ -223,7 +224,7 @@ async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
         "web1.node.consul A",
         "web.service.consul SRV",
     ] {
-        let answer = client.ask(question).await;
+        let answer = client.query(question).await;
         assert_eq!(
             (answer.data().len(), errors(&answer)),
             (1, vec![3]),
@@ -236,7 +237,7 @@ async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
         "other.node.consul A",
         "9.0.0.10.in-addr.arpa PTR",
     ] {
-        let answer = client.ask(question).await;
+        let answer = client.query(question).await;
         let found = (code(&answer), errors(&answer));
         assert_eq!(found, ("SERVFAIL".to_owned(), vec![14]), "{question}");
     }
@@ -244,7 +245,7 @@ async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
 }
 
 #[tokio::test]
-async fn a_flood_of_random_names_pushes_nothing_out() {
+async fn flood_of_random_names_evicts_no_real_entry() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
@@ -255,7 +256,7 @@ async fn a_flood_of_random_names_pushes_nothing_out() {
         let names: Vec<_> = (0..40)
             .map(|it| format!("x{batch}-{it}.service.consul A"))
             .collect();
-        let answers = join_all(names.iter().map(|name| pair.client.ask(name))).await;
+        let answers = join_all(names.iter().map(|name| pair.client.query(name))).await;
         for code in answers.iter().map(code) {
             assert!(["NXDOMAIN", "SERVFAIL"].contains(&code.as_str()));
             denials += usize::from(code == "NXDOMAIN");
@@ -266,30 +267,30 @@ async fn a_flood_of_random_names_pushes_nothing_out() {
     }
     assert!(denials > 4_200, "{denials}");
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    assert!(pair.figure("herald_views_missing").await <= 4_096.0);
-    assert!(pair.figure("herald_views ").await < 10.0);
+    assert!(pair.metric("herald_views_missing").await <= 4_096.0);
+    assert!(pair.metric("herald_views ").await < 10.0);
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn with_allow_stale_off_each_answer_is_as_new_as_the_leader() {
-    let pair = Pair::with(json!({"allow_stale": false})).await;
+async fn with_allow_stale_off_every_answer_is_current() {
+    let pair = Pair::with_dns_config(json!({"allow_stale": false})).await;
     for port in 1_000..1_030 {
         pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": port}))
             .await;
-        let answer = pair.client.ask("web.service.consul SRV").await;
+        let answer = pair.client.query("web.service.consul SRV").await;
         assert_eq!((answer.ports(), errors(&answer)), (vec![port], vec![]));
     }
     let Pair { server, client } = pair;
     server.stop().await;
-    let answer = client.ask("web.service.consul SRV").await;
+    let answer = client.query("web.service.consul SRV").await;
     let found = (code(&answer), errors(&answer));
     assert_eq!(found, ("SERVFAIL".to_owned(), vec![22]));
     client.stop().await;
 }
 
 #[tokio::test]
-async fn explaining_on_a_client_asks_a_server_too() {
+async fn explain_on_a_client_fetches_from_a_server() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
@@ -306,10 +307,10 @@ async fn explaining_on_a_client_asks_a_server_too() {
 }
 
 #[tokio::test]
-async fn a_name_that_appears_is_found_within_two_seconds() {
+async fn negative_cache_entry_expires_within_two_seconds() {
     let pair = Pair::start().await;
     let question = "late.service.consul A";
-    assert_eq!(code(&pair.client.ask(question).await), "NXDOMAIN");
+    assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
     pair.register("web1", "10.0.0.1", json!({"Service": "late"}))
         .await;
     let found = tokio::time::timeout(Duration::from_secs(8), async {

@@ -41,13 +41,13 @@ async fn agent() -> TestAgent {
         .register_in_catalog(json!({"Node": "six", "Address": "2001:db8::6",
             "NodeMeta": {"rack": "7"}}))
         .await;
-    eventually(async || !agent.ask("consul NS").await.data().is_empty()).await;
+    eventually(async || !agent.query("consul NS").await.data().is_empty()).await;
     agent
 }
 
 /// Runs each query and asserts that its output has the expected lines, ignoring differences in
 /// whitespace.
-async fn check(cases: &[(&str, &[&str])]) {
+async fn assert_dig_output(cases: &[(&str, &[&str])]) {
     let agent = agent().await;
     for (arguments, expected) in cases {
         let output = dig(agent.dns(), arguments).await;
@@ -75,7 +75,7 @@ async fn check(cases: &[(&str, &[&str])]) {
 #[tokio::test]
 #[ignore = "needs dig"]
 async fn services_are_answered() {
-    check(&[
+    assert_dig_output(&[
         (
             "web.service.consul SRV",
             &[
@@ -101,7 +101,7 @@ async fn services_are_answered() {
 #[tokio::test]
 #[ignore = "needs dig"]
 async fn nodes_are_answered() {
-    check(&[
+    assert_dig_output(&[
         (
             "six.node.consul AAAA",
             &["six.node.consul. 0 IN AAAA 2001:db8::6"],
@@ -121,8 +121,8 @@ async fn nodes_are_answered() {
 
 #[tokio::test]
 #[ignore = "needs dig"]
-async fn the_zone_describes_itself() {
-    check(&[
+async fn apex_has_soa_and_ns() {
+    assert_dig_output(&[
         (
             "consul SOA",
             &["consul. 0 IN SOA ns.consul. hostmaster.consul."],
@@ -140,8 +140,8 @@ async fn the_zone_describes_itself() {
 
 #[tokio::test]
 #[ignore = "needs dig"]
-async fn negative_answers_are_clear() {
-    check(&[
+async fn negative_answers_have_the_right_rcode_and_soa() {
+    assert_dig_output(&[
         (
             "none.service.consul A",
             &[
@@ -166,8 +166,8 @@ async fn negative_answers_are_clear() {
 
 #[tokio::test]
 #[ignore = "needs dig"]
-async fn edns_is_obeyed() {
-    check(&[
+async fn edns_options_are_honoured() {
+    assert_dig_output(&[
         ("+noedns web.service.consul A", &["ADDITIONAL: 0"]),
         (
             "+bufsize=600 web.service.consul SRV",

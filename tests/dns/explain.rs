@@ -45,7 +45,7 @@ fn web(id: &str, tags: &[&str], address: &str) -> Service {
         },
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
@@ -59,25 +59,25 @@ fn check(id: &str, status: Status, service: Option<&str>) -> Check {
         service_id: service.map(|id| id.parse().unwrap()),
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
 /// A catalog to explain queries against. Each registration takes the next index, starting at 1.
-struct World {
+struct Fixture {
     writer: Writer,
     sources: Sources,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        Self::with(|_| {})
+        Self::with_options(|_| {})
     }
 
-    fn with(choose: impl FnOnce(&mut Options)) -> Self {
+    fn with_options(configure: impl FnOnce(&mut Options)) -> Self {
         let (writer, catalog) = open_server();
         let mut options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
-        choose(&mut options);
+        configure(&mut options);
         let settings = Settings::new(options).unwrap();
         let sources = Sources {
             datacenters: herald_dns::Datacenters::default(),
@@ -85,12 +85,12 @@ impl World {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
             unencodable: Counter::default(),
-            reminders: None,
+            partial_log: None,
         };
         Self { writer, sources }
     }
 
-    fn put(&mut self, node: Node, service: Service, checks: Vec<Check>) {
+    fn register(&mut self, node: Node, service: Service, checks: Vec<Check>) {
         let registration = Registration {
             node,
             skip_node_update: false,
@@ -103,18 +103,18 @@ impl World {
     }
 
     /// Registers `count` passing instances with distinct addresses.
-    fn fill(&mut self, count: u8) {
+    fn populate(&mut self, count: u8) {
         for number in 1..=count {
             let node = node(&format!("n{number:02}"), &format!("10.0.0.{number}"));
-            self.put(node, web("web", &[], ""), Vec::new());
+            self.register(node, web("web", &[], ""), Vec::new());
         }
     }
 
     async fn explain(&self, question: &str) -> Explanation {
         let (name, record_type) = question.split_once(' ').unwrap();
-        let asked = Question::parse(name, record_type).unwrap();
+        let parsed = Question::parse(name, record_type).unwrap();
         let explainer = Explainer::new(self.sources.clone(), StaticZones::none());
-        explainer.explain(&asked).await
+        explainer.explain(&parsed).await
     }
 
     /// Returns the IDs of the included instances, and the reasons why the others were excluded.
@@ -133,10 +133,10 @@ impl World {
 mod reasons {
     use super::*;
 
-    async fn reason_of(checks: Vec<Check>) -> String {
-        let mut world = World::new();
-        world.put(node("n1", "10.0.0.1"), web("web", &[], ""), checks);
-        let (included, mut excluded) = world.instances("web.service.consul A").await;
+    async fn exclusion_reason(checks: Vec<Check>) -> String {
+        let mut fixture = Fixture::new();
+        fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), checks);
+        let (included, mut excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, [""; 0]);
         excluded.pop().unwrap()
     }
@@ -144,57 +144,60 @@ mod reasons {
     #[tokio::test]
     async fn critical_checks_are_named_with_their_index() {
         let own = check("http", Status::Critical, Some("web"));
-        let text = reason_of(vec![own.clone()]).await;
+        let text = exclusion_reason(vec![own.clone()]).await;
         assert_eq!(text, "critical: check http (as of index 1)");
         let of_node = check("serfHealth", Status::Critical, None);
         let fine = check("disk", Status::Passing, None);
-        let text = reason_of(vec![own, fine, of_node]).await;
+        let text = exclusion_reason(vec![own, fine, of_node]).await;
         let expected =
             "critical: node check serfHealth (as of index 1), check http (as of index 1)";
         assert_eq!(text, expected);
     }
 
     #[tokio::test]
-    async fn what_is_said_about_one_instance_is_bounded() {
+    async fn reason_length_is_bounded() {
         let checks = |count: usize| {
             let one = |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
             (0..count).map(one).collect()
         };
         assert!(
-            reason_of(checks(8))
+            exclusion_reason(checks(8))
                 .await
                 .ends_with(", check c07 (as of index 1)")
         );
         assert!(
-            reason_of(checks(10))
+            exclusion_reason(checks(10))
                 .await
                 .ends_with("check c07 (as of index 1), and 2 more")
         );
         let id = format!("{SERVICE_MAINTENANCE}web");
         let mut maintained = check(&id, Status::Critical, Some("web"));
         maintained.notes = "é".repeat(10_000).into();
-        assert_eq!(reason_of(vec![maintained]).await.chars().count(), 513);
+        assert_eq!(
+            exclusion_reason(vec![maintained]).await.chars().count(),
+            513
+        );
     }
 
     #[tokio::test]
-    async fn maintenance_is_told_from_failure_and_says_why() {
+    async fn maintenance_is_distinguished_from_failure_and_shows_its_reason() {
         let id = format!("{SERVICE_MAINTENANCE}web");
         let mut maintained = check(&id, Status::Critical, Some("web"));
         maintained.notes = "upgrade".into();
         let failed = check("http", Status::Critical, Some("web"));
-        let text = reason_of(vec![failed, maintained]).await;
+        let text = exclusion_reason(vec![failed, maintained]).await;
         assert_eq!(text, "in maintenance: upgrade");
         let of_node = check(NODE_MAINTENANCE, Status::Critical, None);
-        assert_eq!(reason_of(vec![of_node]).await, "node in maintenance");
+        assert_eq!(exclusion_reason(vec![of_node]).await, "node in maintenance");
     }
 
     #[tokio::test]
-    async fn a_warning_is_in_unless_only_passing() {
+    async fn warning_instance_is_included_unless_only_passing() {
         for (only_passing, expected) in [(false, true), (true, false)] {
-            let mut world = World::with(|options| options.only_passing = only_passing);
+            let mut fixture = Fixture::with_options(|options| options.only_passing = only_passing);
             let warning = check("load", Status::Warning, Some("web"));
-            world.put(node("n1", "10.0.0.1"), web("web", &[], ""), vec![warning]);
-            let explanation = world.explain("web.service.consul SRV").await;
+            fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), vec![warning]);
+            let explanation = fixture.explain("web.service.consul SRV").await;
             let instance = explanation.instances.unwrap().shown.pop().unwrap();
             assert_eq!(instance.included, expected);
             let warning = "warning: check load (as of index 1)";
@@ -211,67 +214,67 @@ mod reasons {
 
     #[tokio::test]
     async fn tags_that_are_missing_are_named() {
-        let mut world = World::new();
-        world.put(
+        let mut fixture = Fixture::new();
+        fixture.register(
             node("n1", "10.0.0.1"),
             web("both", &["v1", "Blue"], ""),
             Vec::new(),
         );
-        world.put(node("n2", "10.0.0.2"), web("one", &["v1"], ""), Vec::new());
-        world.put(node("n3", "10.0.0.3"), web("none", &[], ""), Vec::new());
-        let (included, excluded) = world.instances("v1.blue.web.service.consul A").await;
+        fixture.register(node("n2", "10.0.0.2"), web("one", &["v1"], ""), Vec::new());
+        fixture.register(node("n3", "10.0.0.3"), web("none", &[], ""), Vec::new());
+        let (included, excluded) = fixture.instances("v1.blue.web.service.consul A").await;
         assert_eq!(included, ["both"]);
         assert_eq!(
             excluded,
             ["tag: no blue among v1", "tag: no v1, it has no tags"]
         );
-        let explanation = world.explain("v1.blue.web.service.consul A").await;
+        let explanation = fixture.explain("v1.blue.web.service.consul A").await;
         assert_eq!(
             (explanation.rule.as_str(), explanation.tags),
             ("several tags", vec!["v1".to_owned(), "blue".to_owned()])
         );
-        let (included, excluded) = world.instances("v2.web.service.consul A").await;
+        let (included, excluded) = fixture.instances("v2.web.service.consul A").await;
         assert_eq!((included.len(), excluded.len()), (0, 3));
     }
 
     #[tokio::test]
-    async fn addresses_must_fit_the_type() {
-        let mut world = World::new();
-        world.put(node("n1", "10.0.0.1"), web("four", &[], ""), Vec::new());
-        world.put(
+    async fn address_family_must_match_the_record_type() {
+        let mut fixture = Fixture::new();
+        fixture.register(node("n1", "10.0.0.1"), web("four", &[], ""), Vec::new());
+        fixture.register(
             node("n2", "10.0.0.2"),
             web("six", &[], "2001:db8::1"),
             Vec::new(),
         );
-        world.put(
+        fixture.register(
             node("n3", "10.0.0.3"),
             web("host", &[], "db.example.net"),
             Vec::new(),
         );
         let host = "address is the host name db.example.net, and others have addresses \
                     (RFC 2181 section 10.1)";
-        let (included, excluded) = world.instances("web.service.consul A").await;
+        let (included, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, ["four"]);
         assert_eq!(excluded, ["address is IPv6 but A was asked", host]);
-        let (included, excluded) = world.instances("web.service.consul AAAA").await;
+        let (included, excluded) = fixture.instances("web.service.consul AAAA").await;
         assert_eq!(included, ["six"]);
         assert_eq!(excluded, ["address is IPv4 but AAAA was asked", host]);
-        let (included, _) = world.instances("web.service.consul ANY").await;
+        let (included, _) = fixture.instances("web.service.consul ANY").await;
         assert_eq!(included, ["four", "six"]);
-        let (included, _) = world.instances("web.service.consul SRV").await;
+        let (included, _) = fixture.instances("web.service.consul SRV").await;
         assert_eq!(included, ["four", "six", "host"]);
-        let (included, excluded) = world.instances("web.service.consul TXT").await;
+        let (included, excluded) = fixture.instances("web.service.consul TXT").await;
         assert_eq!(included, [""; 0]);
         assert_eq!(excluded[0], "instances have no TXT records");
     }
 
     #[tokio::test]
     async fn one_of_several_host_names_is_answered() {
-        let mut world = World::new();
+        let mut fixture = Fixture::new();
         for (name, host) in [("n1", "A.example.net"), ("n2", "b.example.net")] {
-            world.put(node(name, "10.0.0.1"), web(name, &[], host), Vec::new());
+            fixture.register(node(name, "10.0.0.1"), web(name, &[], host), Vec::new());
         }
-        let explanation = world.explain("web.service.consul MX").await;
+        let explanation = fixture.explain("web.service.consul MX").await;
         assert_eq!(explanation.records.answer.len(), 1);
         let instances = explanation.instances.unwrap();
         assert_eq!(instances.included, 2);
@@ -281,24 +284,24 @@ mod reasons {
 
     #[tokio::test]
     async fn equal_records_count_once() {
-        let mut world = World::new();
+        let mut fixture = Fixture::new();
         for name in ["n1", "n2"] {
-            world.put(node(name, "10.0.0.9"), web("web", &[], ""), Vec::new());
+            fixture.register(node(name, "10.0.0.9"), web("web", &[], ""), Vec::new());
         }
-        let (included, excluded) = world.instances("web.service.consul A").await;
+        let (included, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, ["web"]);
         assert_eq!(excluded, ["same record as web on n1: 10.0.0.9"]);
         // Their targets differ.
-        let (included, _) = world.instances("web.service.consul SRV").await;
+        let (included, _) = fixture.instances("web.service.consul SRV").await;
         assert_eq!(included.len(), 2);
     }
 
     #[tokio::test]
-    async fn what_no_message_can_carry_is_named() {
-        let mut world = World::new();
+    async fn unencodable_address_is_reported() {
+        let mut fixture = Fixture::new();
         let long = format!("{}.example", "x".repeat(64));
-        world.put(node("n1", "10.0.0.1"), web("long", &[], &long), Vec::new());
-        let (_, excluded) = world.instances("web.service.consul A").await;
+        fixture.register(node("n1", "10.0.0.1"), web("long", &[], &long), Vec::new());
+        let (_, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(
             excluded,
             [format!("not encodable: address {long:?} is no host name")]
@@ -315,10 +318,10 @@ mod limits {
     }
 
     #[tokio::test]
-    async fn the_limit_that_cuts_is_named_for_each_kind_of_client() {
-        let mut world = World::new();
-        world.fill(100);
-        let explanation = world.explain("web.service.consul A").await;
+    async fn truncating_limit_is_named_for_each_kind_of_client() {
+        let mut fixture = Fixture::new();
+        fixture.populate(100);
+        let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(
             limits(&explanation),
             [
@@ -334,35 +337,35 @@ mod limits {
     }
 
     #[tokio::test]
-    async fn a_record_limit_holds_for_every_client_but_not_for_srv() {
-        let mut world = World::with(|options| options.a_record_limit = 2);
-        world.fill(5);
-        let explanation = world.explain("web.service.consul A").await;
+    async fn a_record_limit_applies_to_every_client_but_not_to_srv() {
+        let mut fixture = Fixture::with_options(|options| options.a_record_limit = 2);
+        fixture.populate(5);
+        let explanation = fixture.explain("web.service.consul A").await;
         let text = Some("3 of 5: dns_config.a_record_limit is 2");
         assert_eq!(limits(&explanation), [text; 3]);
-        let explanation = world.explain("web.service.consul SRV").await;
+        let explanation = fixture.explain("web.service.consul SRV").await;
         let plain = Some("2 of 5: dns_config.udp_answer_limit is 3");
         assert_eq!(limits(&explanation), [plain, None, None]);
     }
 
     #[tokio::test]
-    async fn truncation_shows_where_it_is_on() {
-        let mut world = World::with(|options| options.enable_truncate = true);
-        world.fill(5);
-        let explanation = world.explain("web.service.consul A").await;
+    async fn truncation_is_reported_when_enabled() {
+        let mut fixture = Fixture::with_options(|options| options.enable_truncate = true);
+        fixture.populate(5);
+        let explanation = fixture.explain("web.service.consul A").await;
         let truncated = explanation.answers.iter().map(|answer| answer.truncated);
         assert_eq!(truncated.collect::<Vec<_>>(), [true, false, false]);
     }
 
     #[tokio::test]
-    async fn long_lists_of_instances_are_cut_and_still_counted() {
-        let mut world = World::new();
+    async fn long_instance_lists_are_truncated_but_fully_counted() {
+        let mut fixture = Fixture::new();
         for number in 0..1_001 {
             let address = format!("10.0.{}.{}", number / 250, number % 250);
             let node = node(&format!("n{number:04}"), &address);
-            world.put(node, web("web", &[], ""), Vec::new());
+            fixture.register(node, web("web", &[], ""), Vec::new());
         }
-        let instances = world
+        let instances = fixture
             .explain("web.service.consul A")
             .await
             .instances
@@ -411,16 +414,16 @@ www.example A | static zone | SERVFAIL | zone example.
 
     #[tokio::test]
     async fn each_form_of_name_has_its_rule() {
-        let mut world = World::with(|options| {
-            options.slow_zones = vec!["example.".to_owned()];
+        let mut fixture = Fixture::with_options(|options| {
+            options.static_zones = vec!["example.".to_owned()];
         });
-        world.sources.datacenters.set(["dc2".parse().unwrap()]);
-        world.put(
+        fixture.sources.datacenters.set(["dc2".parse().unwrap()]);
+        fixture.register(
             node("n1", "10.0.0.1"),
             web("web", &["v1"], "10.1.0.1"),
             Vec::new(),
         );
-        world.put(
+        fixture.register(
             node("a.b", "10.0.0.2"),
             web("web2", &["x.y"], ""),
             Vec::new(),
@@ -430,7 +433,7 @@ www.example A | static zone | SERVFAIL | zone example.
             let &[question, rule, status, meaning] = fields.as_slice() else {
                 panic!("{line}");
             };
-            let explanation = world.explain(question).await;
+            let explanation = fixture.explain(question).await;
             let found = (
                 explanation.rule.as_str(),
                 explanation.answers[1].status.as_str(),
@@ -446,16 +449,16 @@ www.example A | static zone | SERVFAIL | zone example.
 
     #[tokio::test]
     async fn the_ttl_names_its_source() {
-        let mut world = World::with(|options| {
+        let mut fixture = Fixture::with_options(|options| {
             let ttl = |key: &str, seconds| (key.to_owned(), Duration::from_secs(seconds));
             options.service_ttl = [ttl("w*", 5), ttl("api", 7)].into();
             options.node_ttl = Duration::from_secs(9);
             options.soa.min_ttl = Duration::from_secs(3);
         });
-        world.put(node("n1", "10.0.0.1"), web("web", &[], ""), Vec::new());
+        fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), Vec::new());
         let mut other = web("other", &[], "");
         other.name = "other".parse().unwrap();
-        world.put(node("n1", "10.0.0.1"), other, Vec::new());
+        fixture.register(node("n1", "10.0.0.1"), other, Vec::new());
         for (question, seconds, source) in [
             ("web.service.consul A", 5, r#"dns_config.service_ttl["w*"]"#),
             (
@@ -468,7 +471,7 @@ www.example A | static zone | SERVFAIL | zone example.
             ("web.service.consul AAAA", 3, "dns_config.soa.min_ttl"),
             ("nope.service.consul A", 3, "dns_config.soa.min_ttl"),
         ] {
-            let explanation = world.explain(question).await;
+            let explanation = fixture.explain(question).await;
             let ttl = explanation.ttl.unwrap();
             assert_eq!(
                 (ttl.seconds, ttl.source.as_str()),
@@ -484,10 +487,10 @@ www.example A | static zone | SERVFAIL | zone example.
 
     #[tokio::test]
     async fn an_empty_answer_shows_its_extended_error() {
-        let mut world = World::new();
+        let mut fixture = Fixture::new();
         let critical = check("http", Status::Critical, Some("web"));
-        world.put(node("n1", "10.0.0.1"), web("web", &[], ""), vec![critical]);
-        let explanation = world.explain("web.service.consul A").await;
+        fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), vec![critical]);
+        let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(explanation.answers[1].errors, ["0: 1 instance: 1 critical"]);
         assert_eq!(
             explanation.answers[0].errors, [""; 0],
@@ -496,30 +499,33 @@ www.example A | static zone | SERVFAIL | zone example.
     }
 
     #[tokio::test]
-    async fn an_old_state_is_said_to_be_old() {
-        let mut world = World::new();
-        world.fill(1);
-        world.sources.freshness.heard(Duration::from_secs(60));
-        let explanation = world.explain("web.service.consul A").await;
+    async fn stale_state_is_noted() {
+        let mut fixture = Fixture::new();
+        fixture.populate(1);
+        fixture
+            .sources
+            .freshness
+            .set_last_contact(Duration::from_secs(60));
+        let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(explanation.notes.len(), 1);
         assert!(explanation.notes[0].starts_with("the leader was last heard of 60"));
         assert_eq!(explanation.answers[1].errors, ["3"]);
     }
 
     #[tokio::test]
-    async fn explaining_counts_nothing() {
-        let mut world = World::new();
+    async fn explain_does_not_update_metrics() {
+        let mut fixture = Fixture::new();
         let long = format!("{0}.{0}.{0}", "x".repeat(59));
-        world.put(node(&long, "10.0.0.1"), web("web", &[], ""), Vec::new());
-        world.explain("web.service.consul SRV").await;
-        assert_eq!(world.sources.unencodable.get(), 0);
+        fixture.register(node(&long, "10.0.0.1"), web("web", &[], ""), Vec::new());
+        fixture.explain("web.service.consul SRV").await;
+        assert_eq!(fixture.sources.unencodable.get(), 0);
     }
 }
 
 /// Starts an agent with the instances that the socket tests query.
 async fn agent() -> TestAgent {
     let content = json!({"dns_config": {"service_ttl": {"web": "5s"}}});
-    let agent = TestAgent::with(&content.to_string()).await;
+    let agent = TestAgent::with_config(&content.to_string()).await;
     for (node, address, id, tags, status) in [
         ("a", "10.0.0.1", "web-1", &["v1"][..], "critical"),
         ("b", "10.0.0.2", "web-2", &["v1", "v2"], "warning"),
@@ -568,7 +574,7 @@ async fn explanations_agree_with_what_dns_answers() {
         "www.example.com A",
     ] {
         let explained = explain(&agent, question).await;
-        let answer = agent.ask(question).await;
+        let answer = agent.query(question).await;
         let shown = &explained["Answers"][1];
         let code = herald_client::dig::mnemonic(answer.code());
         assert_eq!(shown["Status"], json!(code), "{question}");
@@ -586,7 +592,7 @@ async fn explanations_agree_with_what_dns_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_api_answers_every_part() {
+async fn explain_endpoint_returns_every_field() {
     let agent = agent().await;
     let explained = explain(&agent, "v2.WEB.service.consul. a").await;
     assert_eq!(explained["Name"], json!("v2.web.service.consul."));
@@ -611,7 +617,7 @@ async fn the_api_answers_every_part() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_question_is_refused_with_its_value() {
+async fn invalid_query_is_rejected_with_its_value() {
     let agent = TestAgent::start().await;
     for (query, text) in [
         (
@@ -658,8 +664,8 @@ async fn a_bad_question_is_refused_with_its_value() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_without_dns_says_so() {
-    let agent = TestAgent::with(&json!({"ports": {"dns": -1}}).to_string()).await;
+async fn explain_returns_404_when_dns_is_disabled() {
+    let agent = TestAgent::with_config(&json!({"ports": {"dns": -1}}).to_string()).await;
     let reply = get(agent.http_address(), "/v1/dns/explain?name=consul").await;
     assert_eq!(reply.status, 404);
     assert!(reply.text().starts_with("this agent does not answer DNS"));
@@ -673,7 +679,7 @@ async fn names_in_zone_files_are_answered_from_them() {
                 @ IN NS ns\nns IN A 10.9.9.9\n";
     let file = directory.write("example.zone", zone);
     let content = json!({"zones_dir": file.parent().unwrap()});
-    let agent = TestAgent::with(&content.to_string()).await;
+    let agent = TestAgent::with_config(&content.to_string()).await;
     let explained = explain(&agent, "ns.example A").await;
     assert_eq!(explained["Rule"], json!("static zone"));
     assert_eq!(
@@ -684,7 +690,7 @@ async fn names_in_zone_files_are_answered_from_them() {
 }
 
 /// Runs `herald explain` and returns its exit code, stdout and stderr.
-async fn command(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String) {
+async fn run_explain(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_herald"));
     command
         .arg("explain")
@@ -694,13 +700,13 @@ async fn command(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String)
         .stdin(Stdio::null());
     let output = tokio::time::timeout(Duration::from_secs(30), command.output());
     let output = output.await.expect("the program exits in time").unwrap();
-    let text = |octets| String::from_utf8(octets).unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
     let code = output.status.code().unwrap();
     (code, text(output.stdout), text(output.stderr))
 }
 
 /// Masks what varies between runs: indexes, timestamps and the SOA serial.
-fn steady(text: &str) -> String {
+fn mask_variable_parts(text: &str) -> String {
     let index = regex::Regex::new(r"index \d+").unwrap();
     let serial = regex::Regex::new(r"hostmaster\.consul\. \d+").unwrap();
     let text = index.replace_all(text, "index N");
@@ -712,7 +718,7 @@ fn steady(text: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_command_prints_tables() {
     let agent = agent().await;
-    let (code, out, err) = command(&agent, &["v1.web.service.consul"]).await;
+    let (code, out, err) = run_explain(&agent, &["v1.web.service.consul"]).await;
     assert_eq!((code, err.as_str()), (0, ""));
     let expected = "\
 Question:  v1.web.service.consul. A
@@ -742,9 +748,9 @@ TCP                 NOERROR  1        66      no  nothing
 Answer (UDP with EDNS 1232):
 v1.web.service.consul.\t5\tIN\tA\t10.0.0.2
 ";
-    assert_eq!(steady(&out), expected);
+    assert_eq!(mask_variable_parts(&out), expected);
 
-    let (code, out, _) = command(&agent, &["v3.web.service.consul", "SRV"]).await;
+    let (code, out, _) = run_explain(&agent, &["v3.web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
     let expected = "
 Client              Status    Records  Octets  TC  Left out
@@ -755,7 +761,7 @@ TCP                 NXDOMAIN  0        100     no  nothing
 Authority (UDP with EDNS 1232):
 service.consul.\t\t0\tIN\tSOA\tns.consul. hostmaster.consul. TIME 3600 600 86400 0
 ";
-    let out = steady(&out);
+    let out = mask_variable_parts(&out);
     assert!(out.ends_with(expected), "{out}");
     agent.stop().await;
 }
@@ -763,7 +769,7 @@ service.consul.\t\t0\tIN\tSOA\tns.consul. hostmaster.consul. TIME 3600 600 86400
 #[tokio::test(flavor = "multi_thread")]
 async fn the_command_prints_json_and_errors() {
     let agent = agent().await;
-    let (code, out, _) = command(&agent, &["-format=json", "web.service.consul", "SRV"]).await;
+    let (code, out, _) = run_explain(&agent, &["-format=json", "web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
     let printed: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(printed["Rule"], json!("service"));
@@ -786,7 +792,7 @@ async fn the_command_prints_json_and_errors() {
              label of 0 octets, 1 to 63 are allowed)\n",
         ),
     ] {
-        let (code, out, err) = command(&agent, arguments).await;
+        let (code, out, err) = run_explain(&agent, arguments).await;
         assert_eq!((code, out.as_str(), err.as_str()), (1, "", expected));
     }
     agent.stop().await;
@@ -796,16 +802,16 @@ mod without_a_catalog {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_not_known_is_not_called_missing() {
-        let mut world = World::new();
-        world.sources.freshness = Arc::new(Freshness::new());
+    async fn unknown_names_are_not_reported_as_missing() {
+        let mut fixture = Fixture::new();
+        fixture.sources.freshness = Arc::new(Freshness::new());
         for (question, word) in [
             ("web.service.consul A", "service"),
             ("n1.node.consul A", "node"),
             ("ns.consul A", "name server"),
             ("1.0.0.10.in-addr.arpa PTR", "reverse"),
         ] {
-            let explanation = world.explain(question).await;
+            let explanation = fixture.explain(question).await;
             assert_eq!(explanation.rule, word);
             assert!(explanation.meaning.starts_with("not known"), "{question}");
             assert!(explanation.notes[0].contains("until a server has been reached"));
@@ -814,7 +820,7 @@ mod without_a_catalog {
             assert!(with_edns.errors[0].contains("14"), "{:?}", with_edns.errors);
             assert_eq!(explanation.ttl, None);
         }
-        let apex = world.explain("consul SOA").await;
+        let apex = fixture.explain("consul SOA").await;
         assert_eq!(
             (apex.rule.as_str(), apex.answers[0].status.as_str()),
             ("apex", "NOERROR")

@@ -12,42 +12,43 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use herald_client::dns::{Answer, Question, ask, ask_pipelined};
+use herald_client::dns::{Answer, Question, send_pipelined, send_query};
 use herald_client::{Transport, dig};
 use herald_testkit::Directory;
 
-use crate::support::agent::{LIMIT, TestAgent};
-use crate::support::cluster::{TestCluster, within};
+use crate::support::agent::{TIMEOUT, TestAgent};
+use crate::support::cluster::{TestCluster, wait_until};
 use crate::support::loopback;
 use crate::support::recursor::{
-    DAY, addresses, asks, delayed, denial, empty, query, receive, scripted, send,
+    DAY, addresses, delayed, empty, name_starts_with, nxdomain, query, receive, scripted, send,
 };
 
-const INSIDE: [&str; 1] = ["10.0.0.1"];
+const INTERNAL_ADDRESS: [&str; 1] = ["10.0.0.1"];
 
-async fn using(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
-    TestAgent::with(&json!({"recursors": recursors, "dns_config": dns_config}).to_string()).await
+async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
+    TestAgent::with_config(&json!({"recursors": recursors, "dns_config": dns_config}).to_string())
+        .await
 }
 
 /// Starts a recursor that resolves every name.
-async fn inside() -> SocketAddr {
-    scripted(|query| Some(addresses(query, &INSIDE))).await
+async fn internal_recursor() -> SocketAddr {
+    scripted(|query| Some(addresses(query, &INTERNAL_ADDRESS))).await
 }
 
 /// Starts a recursor that returns NXDOMAIN for every name.
-async fn public() -> SocketAddr {
-    scripted(|query| Some(denial(query))).await
+async fn public_recursor() -> SocketAddr {
+    scripted(|query| Some(nxdomain(query))).await
 }
 
 /// Starts a recursor that returns NXDOMAIN until the returned flag is set.
-async fn changing() -> (SocketAddr, Arc<AtomicBool>) {
+async fn switchable_recursor() -> (SocketAddr, Arc<AtomicBool>) {
     let exists = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&exists);
     let respond = move |query: &Message| {
         Some(if seen.load(Relaxed) {
-            addresses(query, &INSIDE)
+            addresses(query, &INTERNAL_ADDRESS)
         } else {
-            denial(query)
+            nxdomain(query)
         })
     };
     (scripted(respond).await, exists)
@@ -63,11 +64,15 @@ fn negative_ttl(answer: &Answer) -> u32 {
 }
 
 #[tokio::test]
-async fn one_unanswered_name_costs_a_recursor_no_place() {
-    let first = scripted(|query| (!asks(query, "lost.")).then(|| addresses(query, &INSIDE)));
-    let agent = using(&[first.await, public().await], json!({})).await;
-    let lost = agent.ask_as(Transport::Tcp, plain("lost.example A")).await;
-    assert_eq!(agent.ask("db.example A").await.data(), INSIDE);
+async fn one_timeout_does_not_demote_a_recursor() {
+    let first = scripted(|query| {
+        (!name_starts_with(query, "lost.")).then(|| addresses(query, &INTERNAL_ADDRESS))
+    });
+    let agent = agent_with_recursors(&[first.await, public_recursor().await], json!({})).await;
+    let lost = agent
+        .query_over(Transport::Tcp, plain("lost.example A"))
+        .await;
+    assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     assert_eq!(
         negative_ttl(&lost),
         5,
@@ -77,64 +82,71 @@ async fn one_unanswered_name_costs_a_recursor_no_place() {
 }
 
 #[tokio::test]
-async fn a_lost_datagram_is_sent_again() {
+async fn lost_datagram_is_retransmitted() {
     let mut seen = BTreeSet::new();
     let lossy = scripted(move |query| {
         let is_first = seen.insert(query.queries[0].name.clone());
-        (!is_first).then(|| addresses(query, &INSIDE))
+        (!is_first).then(|| addresses(query, &INTERNAL_ADDRESS))
     });
-    let agent = using(&[lossy.await, public().await], json!({})).await;
-    assert_eq!(agent.ask("db.example A").await.data(), INSIDE);
+    let agent = agent_with_recursors(&[lossy.await, public_recursor().await], json!({})).await;
+    assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_silent_recursor_is_probed_without_queries_and_both_changes_are_logged() {
+async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     let is_up = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&is_up);
-    let first = scripted(move |query| seen.load(Relaxed).then(|| addresses(query, &INSIDE))).await;
-    let flags = [first, public().await].map(|it| format!("-recursor={it}"));
+    let first = scripted(move |query| {
+        seen.load(Relaxed)
+            .then(|| addresses(query, &INTERNAL_ADDRESS))
+    })
+    .await;
+    let flags = [first, public_recursor().await].map(|it| format!("-recursor={it}"));
     let timeout = r#"-hcl=dns_config { recursor_timeout = "500ms" }"#;
     let cluster = TestCluster::start_with(1, &[&flags[0], &flags[1], timeout]).await;
     let agent = &cluster.servers[0];
     let dns = SocketAddr::from((agent.ip, 8_600));
-    drop(ask(dns, Transport::Tcp, &plain("a.example A"), LIMIT).await);
-    within(async || {
+    drop(send_query(dns, Transport::Tcp, &plain("a.example A"), TIMEOUT).await);
+    wait_until(async || {
         agent
             .log()
             .contains(&format!("recursor {first} does not respond"))
     })
     .await;
     is_up.store(true, Relaxed);
-    within(async || {
+    wait_until(async || {
         agent
             .log()
             .contains(&format!("recursor {first} responds again"))
     })
     .await;
-    assert_eq!(agent.ask("b.example A").await.data(), INSIDE);
+    assert_eq!(agent.query("b.example A").await.data(), INTERNAL_ADDRESS);
 }
 
 #[tokio::test]
-async fn a_closed_port_costs_no_timeout() {
+async fn closed_port_fails_over_without_waiting() {
     let closed = SocketAddr::from((loopback(1), 9));
     for transport in [Transport::Udp, Transport::Tcp] {
         // This timeout is longer than the test's client waits.
-        let agent = using(
-            &[closed, inside().await],
+        let agent = agent_with_recursors(
+            &[closed, internal_recursor().await],
             json!({"recursor_timeout": "60s"}),
         )
         .await;
         assert_eq!(
-            agent.ask_as(transport, plain("db.example A")).await.data(),
-            INSIDE
+            agent
+                .query_over(transport, plain("db.example A"))
+                .await
+                .data(),
+            INTERNAL_ADDRESS
         );
         agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn old_recursors_are_understood() {
+async fn legacy_recursor_quirks_are_tolerated() {
     type Quirk = fn(&Message, Message) -> Option<Message>;
     fn rejecting(query: &Message, answer: Message, code: ResponseCode) -> Message {
         match query.edns {
@@ -170,49 +182,59 @@ async fn old_recursors_are_understood() {
         }),
     ];
     for (name, quirk) in quirks {
-        let recursor = scripted(move |query| quirk(query, addresses(query, &INSIDE))).await;
-        let agent = using(&[recursor], json!({})).await;
+        let recursor =
+            scripted(move |query| quirk(query, addresses(query, &INTERNAL_ADDRESS))).await;
+        let agent = agent_with_recursors(&[recursor], json!({})).await;
         for question in [plain("a.example A"), plain("b.example A").with_edns(1232)] {
-            let answer = agent.ask_as(Transport::Udp, question).await;
-            assert_eq!(answer.data(), INSIDE, "{name}");
+            let answer = agent.query_over(Transport::Udp, question).await;
+            assert_eq!(answer.data(), INTERNAL_ADDRESS, "{name}");
         }
         agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_client_over_tcp_reaches_a_recursor_that_has_only_tcp() {
+async fn tcp_client_reaches_a_tcp_only_recursor() {
     let listener = tokio::net::TcpListener::bind((loopback(1), 0))
         .await
         .unwrap();
-    let agent = using(&[listener.local_addr().unwrap(), public().await], json!({})).await;
+    let agent = agent_with_recursors(
+        &[listener.local_addr().unwrap(), public_recursor().await],
+        json!({}),
+    )
+    .await;
     herald_base::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             // The agent drops one of two probes once the other is answered.
             if let Ok(query) = receive(&mut stream).await {
-                drop(send(&mut stream, &addresses(&query, &INSIDE)).await);
+                drop(send(&mut stream, &addresses(&query, &INTERNAL_ADDRESS)).await);
             }
         }
     });
-    let is_inside =
-        async |question| agent.ask_as(Transport::Tcp, plain(question)).await.data() == INSIDE;
-    assert!(is_inside("db.example A").await);
+    let is_internal = async |question| {
+        agent
+            .query_over(Transport::Tcp, plain(question))
+            .await
+            .data()
+            == INTERNAL_ADDRESS
+    };
+    assert!(is_internal("db.example A").await);
     // A UDP query marks the recursor as unresponsive, which must be temporary.
-    agent.ask("udp.example A").await;
-    within(async || is_inside("later.example A").await).await;
+    agent.query("udp.example A").await;
+    wait_until(async || is_internal("later.example A").await).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_error_does_not_make_a_validating_client_go_without_signatures() {
+async fn servfail_does_not_downgrade_a_dnssec_query() {
     let recursor = scripted(|query| {
         Some(match query.edns {
             Some(_) => Message::error_msg(query.id, OpCode::Query, ResponseCode::ServFail),
-            None => addresses(query, &INSIDE),
+            None => addresses(query, &INTERNAL_ADDRESS),
         })
     });
-    let agent = using(&[recursor.await], json!({})).await;
+    let agent = agent_with_recursors(&[recursor.await], json!({})).await;
     let mut validating = query("db.example.");
     validating.edns.insert(Edns::new()).set_dnssec_ok(true);
     let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
@@ -234,54 +256,56 @@ async fn a_response_to_another_query_is_ignored() {
         }
         Some(response)
     });
-    let agent = using(&[forged.await], json!({"recursor_timeout": "300ms"})).await;
+    let agent = agent_with_recursors(&[forged.await], json!({"recursor_timeout": "300ms"})).await;
     assert_eq!(
-        agent.ask("db.example A").await.code(),
+        agent.query("db.example A").await.code(),
         ResponseCode::ServFail
     );
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn equal_queries_share_one_lookup() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&asked);
+async fn identical_queries_share_one_lookup() {
+    let lookups = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&lookups);
     let recursor = delayed(Duration::from_millis(300), move |query| {
         counted.fetch_add(1, Relaxed);
-        Some(addresses(query, &INSIDE))
+        Some(addresses(query, &INTERNAL_ADDRESS))
     });
-    let agent = using(&[recursor.await], json!({"recursor_timeout": "60s"})).await;
+    let agent = agent_with_recursors(&[recursor.await], json!({"recursor_timeout": "60s"})).await;
     let questions = vec![plain("db.example A"); 20];
-    let answers = ask_pipelined(agent.dns(), &questions, LIMIT).await.unwrap();
-    assert!(answers.iter().all(|it| it.data() == INSIDE));
-    assert_eq!(asked.load(Relaxed), 1);
+    let answers = send_pipelined(agent.dns(), &questions, TIMEOUT)
+        .await
+        .unwrap();
+    assert!(answers.iter().all(|it| it.data() == INTERNAL_ADDRESS));
+    assert_eq!(lookups.load(Relaxed), 1);
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn a_recursor_may_be_a_host_name_or_a_template() {
-    let port = inside().await.port();
+    let port = internal_recursor().await.port();
     let template = r#"{{ GetAllInterfaces | include "network" "127.0.0.1/32" | attr "address" }}"#;
     for host in ["localhost", template] {
         let config = json!({"recursors": [format!("{host}:{port}")]});
-        let agent = TestAgent::with(&config.to_string()).await;
-        assert_eq!(agent.ask("db.example A").await.data(), INSIDE);
+        let agent = TestAgent::with_config(&config.to_string()).await;
+        assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
         agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn ttls_have_limits() {
+async fn cached_ttls_are_capped() {
     let limits = json!({"recursor_max_ttl": "48h", "recursor_max_negative_ttl": "7s"});
     for (config, positive, negative) in [(json!({}), 3_600, 30), (limits, DAY, 7)] {
-        let (recursor, exists) = changing().await;
-        let agent = using(&[recursor], config).await;
+        let (recursor, exists) = switchable_recursor().await;
+        let agent = agent_with_recursors(&[recursor], config).await;
         // Over TCP the client never retries, so the response cannot come from the cache with a
         // lower TTL.
-        let denied = agent.ask_as(Transport::Tcp, plain("a.example A")).await;
+        let denied = agent.query_over(Transport::Tcp, plain("a.example A")).await;
         assert_eq!(negative_ttl(&denied), negative);
         exists.store(true, Relaxed);
-        let found = agent.ask_as(Transport::Tcp, plain("b.example A")).await;
+        let found = agent.query_over(Transport::Tcp, plain("b.example A")).await;
         assert_eq!(found.message.answers[0].ttl, positive);
         agent.stop().await;
     }
@@ -289,43 +313,48 @@ async fn ttls_have_limits() {
 
 #[tokio::test]
 async fn a_reload_empties_the_cache() {
-    let ((recursor, exists), directory) = (changing().await, Directory::new());
+    let ((recursor, exists), directory) = (switchable_recursor().await, Directory::new());
     directory.write("c.json", &json!({"recursors": [recursor]}).to_string());
-    let agent = TestAgent::reading(&directory).await;
-    agent.ask("db.example A").await;
+    let agent = TestAgent::with_config_dir(&directory).await;
+    agent.query("db.example A").await;
     exists.store(true, Relaxed);
     assert_eq!(
-        agent.ask("db.example A").await.code(),
+        agent.query("db.example A").await.code(),
         ResponseCode::NXDomain
     );
     agent.put("/v1/agent/reload", Value::Null).await;
-    assert_eq!(agent.ask("db.example A").await.data(), INSIDE);
+    assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn the_cache_can_be_turned_off() {
-    let (recursor, exists) = changing().await;
-    let agent = using(&[recursor], json!({"recursor_cache_entries": 0})).await;
-    agent.ask_as(Transport::Tcp, plain("db.example A")).await;
+    let (recursor, exists) = switchable_recursor().await;
+    let agent = agent_with_recursors(&[recursor], json!({"recursor_cache_entries": 0})).await;
+    agent
+        .query_over(Transport::Tcp, plain("db.example A"))
+        .await;
     exists.store(true, Relaxed);
     assert_eq!(
         agent
-            .ask_as(Transport::Tcp, plain("db.example A"))
+            .query_over(Transport::Tcp, plain("db.example A"))
             .await
             .data(),
-        INSIDE
+        INTERNAL_ADDRESS
     );
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn cached_addresses_change_their_order() {
+async fn cached_addresses_are_rotated() {
     let recursor = scripted(|query| Some(addresses(query, &["10.0.0.1", "10.0.0.2"]))).await;
-    let (agent, mut firsts) = (using(&[recursor], json!({})).await, BTreeSet::new());
+    let (agent, mut firsts) = (
+        agent_with_recursors(&[recursor], json!({})).await,
+        BTreeSet::new(),
+    );
     for _ in 0..40 {
         firsts.insert(
-            agent.ask("db.example A").await.message.answers[0]
+            agent.query("db.example A").await.message.answers[0]
                 .data
                 .to_string(),
         );
@@ -335,18 +364,18 @@ async fn cached_addresses_change_their_order() {
 }
 
 #[tokio::test]
-async fn the_extended_error_of_a_recursor_is_passed_on() {
+async fn recursors_extended_error_is_forwarded() {
     let recursor = scripted(|query| {
-        let mut response = if asks(query, "bogus.") {
+        let mut response = if name_starts_with(query, "bogus.") {
             empty(query, ResponseCode::ServFail)
         } else {
-            denial(query)
+            nxdomain(query)
         };
         let error = EdnsOption::Unknown(15, b"\0\x06why".to_vec());
         response.edns.as_mut()?.options_mut().insert(error);
         Some(response)
     });
-    let agent = using(&[recursor.await], json!({})).await;
+    let agent = agent_with_recursors(&[recursor.await], json!({})).await;
     agent
         .register(json!({"Name": "db", "Address": "bogus.example"}))
         .await;
@@ -357,7 +386,7 @@ async fn the_extended_error_of_a_recursor_is_passed_on() {
         "blocked.example",
         "db.service.consul",
     ] {
-        let answer = agent.ask(&format!("{name} A")).await;
+        let answer = agent.query(&format!("{name} A")).await;
         let errors = dig::extended_errors(answer.message.edns.as_ref().unwrap());
         assert_eq!(errors, [(6, "why".to_owned())], "{name}");
     }

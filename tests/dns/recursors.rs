@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use herald_client::Transport;
-use herald_client::dns::{Answer, Question, ask};
+use herald_client::dns::{Answer, Question, send_query};
 use herald_testkit::Directory;
 
-use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;
 use crate::support::http::{get, request};
 
@@ -29,7 +29,7 @@ async fn recursor(address: &str) -> TestAgent {
         "2.0.192.in-addr.arpa.zone",
         &format!("{APEX}7 PTR www.example.\n"),
     );
-    TestAgent::with(&json!({"zones_dir": zones.0}).to_string()).await
+    TestAgent::with_config(&json!({"zones_dir": zones.0}).to_string()).await
 }
 
 fn silent() -> (UdpSocket, SocketAddr) {
@@ -38,16 +38,16 @@ fn silent() -> (UdpSocket, SocketAddr) {
     (socket, address)
 }
 
-async fn using(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
+async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
     let config = json!({"recursors": recursors, "dns_config": dns_config});
-    let agent = TestAgent::with(&config.to_string()).await;
+    let agent = TestAgent::with_config(&config.to_string()).await;
     agent
         .register(json!({"Name": "web", "Address": "10.0.0.1"}))
         .await;
     agent
 }
 
-async fn count(agent: &TestAgent, metric: &str) -> u64 {
+async fn metric_sum(agent: &TestAgent, metric: &str) -> u64 {
     let text = get(agent.http_address(), "/v1/agent/metrics?format=prometheus")
         .await
         .text();
@@ -84,9 +84,9 @@ fn types(answer: &Answer) -> Vec<RecordType> {
 }
 
 #[tokio::test]
-async fn answers_and_denials_are_relayed_and_then_come_from_the_cache() {
+async fn positive_and_negative_answers_are_relayed_then_cached() {
     let upstream = recursor("192.0.2.7").await;
-    let agent = using(&[upstream.dns()], json!({})).await;
+    let agent = agent_with_recursors(&[upstream.dns()], json!({})).await;
     for transport in [Transport::Udp, Transport::Tcp] {
         for (question, code, data) in [
             ("wWw.example A", ResponseCode::NoError, &["192.0.2.7"][..]),
@@ -100,7 +100,7 @@ async fn answers_and_denials_are_relayed_and_then_come_from_the_cache() {
             ),
             ("8.2.0.192.in-addr.arpa PTR", ResponseCode::NXDomain, &[]),
         ] {
-            let answer = agent.ask_as(transport, plain(question)).await;
+            let answer = agent.query_over(transport, plain(question)).await;
             assert_eq!(
                 (answer.code(), answer.data()),
                 (code, data.iter().map(ToString::to_string).collect()),
@@ -115,14 +115,14 @@ async fn answers_and_denials_are_relayed_and_then_come_from_the_cache() {
         }
     }
     assert_eq!(
-        count(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
+        metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
         6
     );
     // Once the recursor is gone, only answers with a nonzero TTL remain available.
-    assert_eq!(agent.ask("brief.example A").await.data(), ["192.0.2.7"]);
+    assert_eq!(agent.query("brief.example A").await.data(), ["192.0.2.7"]);
     upstream.stop().await;
-    assert_eq!(agent.ask("www.example A").await.data(), ["192.0.2.7"]);
-    let failed = agent.ask("brief.example A").await;
+    assert_eq!(agent.query("www.example A").await.data(), ["192.0.2.7"]);
+    let failed = agent.query("brief.example A").await;
     assert_eq!(failed.code(), ResponseCode::ServFail);
     assert!(failed.message.recursion_available && failed.message.edns.is_some());
     agent.stop().await;
@@ -131,18 +131,21 @@ async fn answers_and_denials_are_relayed_and_then_come_from_the_cache() {
 #[tokio::test]
 async fn own_names_and_transfers_never_reach_a_recursor() {
     let (socket, address) = silent();
-    let agent = using(&[address], json!({})).await;
+    let agent = agent_with_recursors(&[address], json!({})).await;
     assert_eq!(
-        agent.ask("none.service.consul A").await.code(),
+        agent.query("none.service.consul A").await.code(),
         ResponseCode::NXDomain
     );
     assert_eq!(
-        agent.ask("1.0.0.10.in-addr.arpa PTR").await.data(),
+        agent.query("1.0.0.10.in-addr.arpa PTR").await.data(),
         ["web.service.dc1.consul."]
     );
     for question in ["example AXFR", "7.2.0.192.in-addr.arpa AXFR"] {
         assert_eq!(
-            agent.ask_as(Transport::Tcp, plain(question)).await.code(),
+            agent
+                .query_over(Transport::Tcp, plain(question))
+                .await
+                .code(),
             ResponseCode::Refused
         );
     }
@@ -152,38 +155,36 @@ async fn own_names_and_transfers_never_reach_a_recursor() {
 }
 
 #[tokio::test]
-async fn a_long_answer_is_cut_for_udp_and_whole_over_tcp() {
+async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let upstream = recursor("192.0.2.7").await;
-    let agent = using(&[upstream.dns()], json!({})).await;
-    for (question, octets_max) in [
+    let agent = agent_with_recursors(&[upstream.dns()], json!({})).await;
+    for (question, max_bytes) in [
         (plain("many.example A"), 512),
         (plain("many.example A").with_edns(1232), 1232),
     ] {
-        let answer = agent.ask_as(Transport::Udp, question).await;
-        assert!(
-            answer.message.truncation && answer.octets <= octets_max && answer.data().len() > 10
-        );
-        assert_eq!(answer.message.edns.is_some(), octets_max > 512);
+        let answer = agent.query_over(Transport::Udp, question).await;
+        assert!(answer.message.truncation && answer.bytes <= max_bytes && answer.data().len() > 10);
+        assert_eq!(answer.message.edns.is_some(), max_bytes > 512);
     }
     assert_eq!(
         agent
-            .ask_as(Transport::Tcp, plain("many.example A"))
+            .query_over(Transport::Tcp, plain("many.example A"))
             .await
             .data()
             .len(),
         200
     );
-    let cached = count(&agent, "recursor_lookups_total{outcome=\"cached\"}").await;
+    let cached = metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await;
     assert_eq!(cached, 0, "long answers would fill the memory");
     agent.stop().await;
     upstream.stop().await;
 }
 
 #[tokio::test]
-async fn a_recursor_that_is_silent_or_refuses_passes_the_question_on() {
+async fn query_fails_over_from_silent_and_refusing_recursors() {
     let ((_socket, dead), refusing) = (silent(), TestAgent::start().await);
     let upstream = recursor("192.0.2.7").await;
-    let agent = using(
+    let agent = agent_with_recursors(
         &[dead, refusing.dns(), upstream.dns()],
         json!({"recursor_timeout": "1s"}),
     )
@@ -191,14 +192,14 @@ async fn a_recursor_that_is_silent_or_refuses_passes_the_question_on() {
     for _ in 0..3 {
         assert_eq!(
             agent
-                .ask_as(Transport::Tcp, plain("brief.example A"))
+                .query_over(Transport::Tcp, plain("brief.example A"))
                 .await
                 .data(),
             ["192.0.2.7"]
         );
     }
     assert_eq!(
-        count(&agent, "recursor_timeouts_total").await,
+        metric_sum(&agent, "recursor_timeouts_total").await,
         1,
         "the unresponsive recursor is demoted"
     );
@@ -208,17 +209,17 @@ async fn a_recursor_that_is_silent_or_refuses_passes_the_question_on() {
 }
 
 #[tokio::test]
-async fn the_strategy_decides_which_recursor_is_asked_first() {
+async fn strategy_decides_which_recursor_is_tried_first() {
     let (first, second) = (recursor("192.0.2.1").await, recursor("192.0.2.2").await);
     for (strategy, expected) in [("sequential", 1), ("random", 2)] {
-        let agent = using(
+        let agent = agent_with_recursors(
             &[first.dns(), second.dns()],
             json!({"recursor_strategy": strategy}),
         )
         .await;
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..40 {
-            seen.extend(agent.ask("brief.example A").await.data());
+            seen.extend(agent.query("brief.example A").await.data());
         }
         assert!(
             seen.len() == expected && seen.contains("192.0.2.1"),
@@ -231,10 +232,10 @@ async fn the_strategy_decides_which_recursor_is_asked_first() {
 }
 
 #[tokio::test]
-async fn an_alias_to_an_outside_name_comes_with_its_address() {
+async fn cname_to_an_external_name_includes_its_address() {
     let upstream = recursor("192.0.2.7").await;
     for compression in [json!({}), json!({"disable_compression": true})] {
-        let agent = using(&[upstream.dns()], compression).await;
+        let agent = agent_with_recursors(&[upstream.dns()], compression).await;
         for (name, host) in [
             ("db", "alias.example"),
             ("lost", "none.example"),
@@ -244,20 +245,20 @@ async fn an_alias_to_an_outside_name_comes_with_its_address() {
         }
         prepare_query(&agent, "db").await;
         for question in ["db.service.consul A", "db.query.consul A"] {
-            let answer = agent.ask(question).await;
+            let answer = agent.query(question).await;
             assert_eq!(
                 types(&answer),
                 [RecordType::CNAME, RecordType::CNAME, RecordType::A]
             );
             assert!(answer.data() == ["192.0.2.7"] && answer.message.authoritative);
         }
-        let lost = agent.ask("lost.service.consul A").await;
+        let lost = agent.query("lost.service.consul A").await;
         assert_eq!(
             (lost.code(), types(&lost)),
             (ResponseCode::NXDomain, vec![RecordType::CNAME])
         );
         assert_eq!(
-            agent.ask("inner.service.consul A").await.data(),
+            agent.query("inner.service.consul A").await.data(),
             ["10.0.0.1"]
         );
         agent.stop().await;
@@ -266,9 +267,9 @@ async fn an_alias_to_an_outside_name_comes_with_its_address() {
 }
 
 #[tokio::test]
-async fn a_dead_recursor_holds_a_bounded_number_of_queries_and_no_own_name() {
+async fn dead_recursor_holds_bounded_queries_and_does_not_block_local_names() {
     let (_socket, dead) = silent();
-    let agent = using(&[dead], json!({"recursor_timeout": "60s"})).await;
+    let agent = agent_with_recursors(&[dead], json!({"recursor_timeout": "60s"})).await;
     prepare_query(&agent, "web").await;
     // More queries than the slow path can hold, followed by local names on the fast and the slow
     // path.
@@ -278,43 +279,45 @@ async fn a_dead_recursor_holds_a_bounded_number_of_queries_and_no_own_name() {
     for name in names.chain(own) {
         let mut message = Message::query();
         message.add_query(Query::query(name.parse().unwrap(), RecordType::A));
-        let octets = message.to_vec().unwrap();
-        let length = u16::try_from(octets.len()).unwrap().to_be_bytes();
+        let bytes = message.to_vec().unwrap();
+        let length = u16::try_from(bytes.len()).unwrap().to_be_bytes();
         stream
-            .write_all(&[&length[..], &octets].concat())
+            .write_all(&[&length[..], &bytes].concat())
             .await
             .unwrap();
     }
     let (mut answered, mut failed) = (0, 0);
     while answered < 2 || failed < 1_500 - 256 {
-        let length = tokio::time::timeout(LIMIT, stream.read_u16())
+        let length = tokio::time::timeout(TIMEOUT, stream.read_u16())
             .await
             .unwrap()
             .unwrap();
-        let mut octets = vec![0; length.into()];
-        stream.read_exact(&mut octets).await.unwrap();
-        match Message::from_vec(&octets).unwrap().response_code {
+        let mut bytes = vec![0; length.into()];
+        stream.read_exact(&mut bytes).await.unwrap();
+        match Message::from_vec(&bytes).unwrap().response_code {
             ResponseCode::NoError => answered += 1,
             _ => failed += 1,
         }
     }
-    assert_eq!(agent.ask("web.query.consul A").await.data(), ["10.0.0.1"]);
+    assert_eq!(agent.query("web.query.consul A").await.data(), ["10.0.0.1"]);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_client_agent_forwards_without_servers_and_reverse_names_with_them() {
+async fn client_forwards_without_servers_but_needs_them_for_reverse_names() {
     let upstream = recursor("192.0.2.7").await;
     let config = json!({"server": false, "recursors": [upstream.dns()]}).to_string();
     let client = TestAgent::try_named("c1", &config).await.unwrap();
-    assert_eq!(client.ask("www.example A").await.data(), ["192.0.2.7"]);
+    assert_eq!(client.query("www.example A").await.data(), ["192.0.2.7"]);
     client
         .put(&format!("/v1/agent/join/{}", upstream.lan()), Value::Null)
         .await;
-    eventually(async || client.ask("7.2.0.192.in-addr.arpa PTR").await.data() == ["www.example."])
-        .await;
+    eventually(async || {
+        client.query("7.2.0.192.in-addr.arpa PTR").await.data() == ["www.example."]
+    })
+    .await;
     let answer = client
-        .ask_as(Transport::Tcp, plain("8.2.0.192.in-addr.arpa PTR"))
+        .query_over(Transport::Tcp, plain("8.2.0.192.in-addr.arpa PTR"))
         .await;
     assert!(answer.code() == ResponseCode::NXDomain && !answer.message.authoritative);
     client.stop().await;
@@ -326,7 +329,7 @@ async fn a_reload_adds_changes_and_removes_recursors() {
     let (first, second) = (recursor("192.0.2.1").await, recursor("192.0.2.2").await);
     let directory = Directory::new();
     directory.write("c.json", "{}");
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     for (recursors, data) in [
         (vec![first.dns()], "192.0.2.1"),
         (vec![second.dns()], "192.0.2.2"),
@@ -334,9 +337,14 @@ async fn a_reload_adds_changes_and_removes_recursors() {
     ] {
         directory.write("c.json", &json!({"recursors": recursors}).to_string());
         agent.put("/v1/agent/reload", Value::Null).await;
-        let answer = ask(agent.dns(), Transport::Udp, &plain("www.example A"), LIMIT)
-            .await
-            .unwrap();
+        let answer = send_query(
+            agent.dns(),
+            Transport::Udp,
+            &plain("www.example A"),
+            TIMEOUT,
+        )
+        .await
+        .unwrap();
         assert_eq!(answer.data().concat(), data);
         assert_eq!(answer.code() == ResponseCode::Refused, data.is_empty());
     }
@@ -346,11 +354,11 @@ async fn a_reload_adds_changes_and_removes_recursors() {
 }
 
 #[tokio::test]
-async fn reverse_names_above_an_address_go_to_the_recursors() {
+async fn reverse_zone_names_are_forwarded_unless_configured_as_local() {
     let upstream = recursor("192.0.2.7").await;
     let config = json!({"reverse_zones": ["10.in-addr.arpa"]});
-    let agent = using(&[upstream.dns()], config).await;
-    let answer = agent.ask("2.0.192.in-addr.arpa NS").await;
+    let agent = agent_with_recursors(&[upstream.dns()], config).await;
+    let answer = agent.query("2.0.192.in-addr.arpa NS").await;
     assert_eq!(answer.data(), ["ns.example."]);
     for (question, is_own) in [
         ("2.0.192.in-addr.arpa SOA", false),
@@ -362,7 +370,7 @@ async fn reverse_names_above_an_address_go_to_the_recursors() {
         ("10.in-addr.arpa SOA", true),
         ("0.10.in-addr.arpa NS", true),
     ] {
-        let answer = agent.ask(question).await;
+        let answer = agent.query(question).await;
         assert_eq!(answer.code(), ResponseCode::NoError, "{answer}");
         assert_eq!(answer.message.authoritative, is_own, "{answer}");
     }

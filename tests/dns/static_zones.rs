@@ -9,11 +9,11 @@ use hickory_proto::rr::{Record, RecordType};
 use itertools::Itertools as _;
 use serde_json::json;
 
-use herald_client::dns::{Answer, Question, ask};
+use herald_client::dns::{Answer, Question, send_query};
 use herald_client::{Transport, dig};
 use herald_testkit::{Directory, Process, Signal, command};
 
-use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;
 use crate::support::http::request;
 use crate::support::loopback;
@@ -64,12 +64,12 @@ async fn serve(zones: &Directory) -> TestAgent {
     let mut zone = ZONE.to_owned();
     (0..100).for_each(|host| writeln!(zone, "many A 10.0.0.{host}").unwrap());
     zones.write("example.zone", &zone);
-    TestAgent::with(&json!({"zones_dir": zones.0}).to_string()).await
+    TestAgent::with_config(&json!({"zones_dir": zones.0}).to_string()).await
 }
 
 fn lines(records: &[Record]) -> Vec<String> {
     let line = |record| {
-        dig::line(record)
+        dig::format_record(record)
             .split_whitespace()
             .join(" ")
             .to_lowercase()
@@ -78,9 +78,12 @@ fn lines(records: &[Record]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_wildcard_stands_for_every_type_and_only_for_missing_names() {
+async fn wildcard_matches_every_type_and_only_missing_names() {
     let agent = serve(&Directory::new()).await;
-    assert_eq!(agent.ask("a.b.wild.example A").await.data(), ["192.0.2.1"]);
+    assert_eq!(
+        agent.query("a.b.wild.example A").await.data(),
+        ["192.0.2.1"]
+    );
     for (question, code) in [
         ("any.wild.example AAAA", ResponseCode::NoError),
         ("host.wild.example A", ResponseCode::NoError),
@@ -89,23 +92,23 @@ async fn a_wildcard_stands_for_every_type_and_only_for_missing_names() {
         ("below.host.wild.example A", ResponseCode::NXDomain),
         ("other.empty.wild.example A", ResponseCode::NXDomain),
     ] {
-        let answer = agent.ask(question).await;
+        let answer = agent.query(question).await;
         assert_eq!((answer.code(), answer.data().len()), (code, 0), "{answer}");
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn the_soa_of_a_denial_has_the_negative_ttl() {
+async fn negative_answer_soa_has_the_negative_ttl() {
     let agent = serve(&Directory::new()).await;
     for question in [
         "missing.example A",
         "www.example MX",
         "to-missing.example A",
     ] {
-        assert_eq!(agent.ask(question).await.message.authorities[0].ttl, 60);
+        assert_eq!(agent.query(question).await.message.authorities[0].ttl, 60);
     }
-    assert_eq!(agent.ask("example SOA").await.message.answers[0].ttl, 300);
+    assert_eq!(agent.query("example SOA").await.message.answers[0].ttl, 300);
     agent.stop().await;
 }
 
@@ -113,14 +116,14 @@ async fn the_soa_of_a_denial_has_the_negative_ttl() {
 async fn a_delegation_has_glue_and_is_not_authoritative() {
     let agent = serve(&Directory::new()).await;
     for question in ["child.example NS", "hidden.child.example A"] {
-        let message = agent.ask(question).await.message;
+        let message = agent.query(question).await.message;
         assert!(!message.authoritative && message.answers.is_empty());
         assert_eq!(
             (message.authorities.len(), message.additionals.len()),
             (3, 4)
         );
     }
-    let parent = agent.ask("child.example DS").await;
+    let parent = agent.query("child.example DS").await;
     assert!(parent.message.authoritative && parent.has_soa());
     agent.stop().await;
 }
@@ -131,21 +134,21 @@ async fn a_truncated_answer_has_its_opt_record_and_no_stray_byte() {
     let question: Question = "many.example A".parse().unwrap();
     for size in 600..620 {
         let answer = agent
-            .ask_as(Transport::Udp, question.clone().with_edns(size))
+            .query_over(Transport::Udp, question.clone().with_edns(size))
             .await;
         assert!(answer.message.truncation && answer.message.edns.is_some());
-        assert_eq!(answer.octets, answer.message.to_vec().unwrap().len());
-        assert!(answer.octets <= size.into());
+        assert_eq!(answer.bytes, answer.message.to_vec().unwrap().len());
+        assert!(answer.bytes <= size.into());
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn addresses_change_their_order() {
+async fn addresses_are_rotated() {
     let (agent, mut firsts) = (serve(&Directory::new()).await, BTreeSet::new());
     for _ in 0..40 {
         firsts.insert(
-            agent.ask("www.example A").await.message.answers[0]
+            agent.query("www.example A").await.message.answers[0]
                 .data
                 .to_string(),
         );
@@ -159,7 +162,7 @@ async fn the_catalog_keeps_its_domain_within_a_static_zone() {
     let zones = Directory::new();
     zones.write("example.zone", ZONE);
     let config = json!({"zones_dir": zones.0, "domain": "consul.example"});
-    let agent = TestAgent::with(&config.to_string()).await;
+    let agent = TestAgent::with_config(&config.to_string()).await;
     agent
         .register(json!({"Name": "web", "Address": "10.0.0.1"}))
         .await;
@@ -167,14 +170,14 @@ async fn the_catalog_keeps_its_domain_within_a_static_zone() {
     let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
     request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
     assert_eq!(
-        agent.ask("q.query.consul.example A").await.data(),
+        agent.query("q.query.consul.example A").await.data(),
         ["10.0.0.1"]
     );
     agent.stop().await;
 }
 
 /// Formats the parts of a response that the RFCs prescribe.
-fn essence(answer: Answer) -> String {
+fn normalised(answer: Answer) -> String {
     let mut message: Message = answer.message;
     if message.truncation {
         // The client discards these records, and servers differ in how many they send.
@@ -210,7 +213,7 @@ fn lower(record: &Record) -> Record {
 
 #[tokio::test]
 #[ignore = "needs nsd"]
-async fn the_answers_are_those_of_nsd() {
+async fn answers_match_nsd() {
     let zones = Directory::new();
     let agent = serve(&zones).await;
     let (nsd, directory) = (SocketAddr::from((loopback(1), 5_353)), zones.0.display());
@@ -227,7 +230,12 @@ async fn the_answers_are_those_of_nsd() {
         .arg(zones.write("nsd.conf", &config));
     let mut process = Process::start(start, &zones.0.join("nsd.log")).unwrap();
     let apex: Question = "example SOA".parse().unwrap();
-    eventually(async || ask(nsd, Transport::Tcp, &apex, LIMIT).await.is_ok()).await;
+    eventually(async || {
+        send_query(nsd, Transport::Tcp, &apex, TIMEOUT)
+            .await
+            .is_ok()
+    })
+    .await;
 
     let names = NAMES.split(' ').map(|name| format!("{name}.example"));
     let types = ["A", "AAAA", "CNAME", "DS", "MX", "NS", "SOA", "SRV", "TXT"];
@@ -239,8 +247,12 @@ async fn the_answers_are_those_of_nsd() {
             (Transport::Udp, plain.clone().with_edns(1232)),
             (Transport::Tcp, plain),
         ] {
-            let theirs = essence(ask(nsd, transport, &question, LIMIT).await.unwrap());
-            let ours = essence(agent.ask_as(transport, question).await);
+            let theirs = normalised(
+                send_query(nsd, transport, &question, TIMEOUT)
+                    .await
+                    .unwrap(),
+            );
+            let ours = normalised(agent.query_over(transport, question).await);
             if ours != theirs {
                 differences.push(format!(
                     "{name} {kind}\n  herald: {ours}\n  NSD:    {theirs}"

@@ -12,32 +12,33 @@ use herald_base::clock;
 use herald_client::Transport;
 use herald_testkit::Directory;
 
-use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;
 
 async fn serial(agent: &TestAgent) -> u32 {
-    agent.ask("consul SOA").await.serial().unwrap()
+    agent.query("consul SOA").await.serial().unwrap()
 }
 
 /// Returns the first message of a transfer, which holds the whole of a small zone.
 async fn transfer(agent: &TestAgent) -> herald_client::dns::Answer {
     agent
-        .ask_as(Transport::Tcp, "consul AXFR".parse().unwrap())
+        .query_over(Transport::Tcp, "consul AXFR".parse().unwrap())
         .await
 }
 
 async fn primary(transfer_keys: Value) -> TestAgent {
     let agent =
-        TestAgent::with(&json!({"dns_config": {"transfer": transfer_keys}}).to_string()).await;
-    agent.settle().await;
+        TestAgent::with_config(&json!({"dns_config": {"transfer": transfer_keys}}).to_string())
+            .await;
+    agent.wait_until_registered().await;
     eventually(async || transfer(&agent).await.code() == ResponseCode::NoError).await;
     agent
 }
 
 /// Receives a NOTIFY, and returns it with its serial and its sender.
-async fn notified(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
+async fn receive_notify(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
     let mut buffer = [0; 512];
-    let (length, sender) = tokio::time::timeout(LIMIT, socket.recv_from(&mut buffer))
+    let (length, sender) = tokio::time::timeout(TIMEOUT, socket.recv_from(&mut buffer))
         .await
         .unwrap()
         .unwrap();
@@ -51,7 +52,7 @@ async fn notified(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
 }
 
 #[tokio::test]
-async fn the_serial_begins_at_the_time_and_counts_the_changes_of_the_zone() {
+async fn serial_starts_at_the_current_time_and_counts_zone_changes() {
     let start = clock::since_epoch().as_secs();
     let agent = primary(json!({"allow": ["127.0.0.0/8"]})).await;
     let first = serial(&agent).await;
@@ -70,13 +71,13 @@ async fn the_serial_begins_at_the_time_and_counts_the_changes_of_the_zone() {
 }
 
 #[tokio::test]
-async fn strangers_and_client_agents_transfer_nothing() {
+async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
     for config in [
         json!({}),
         json!({"dns_config": {"transfer": {"allow": ["192.0.2.0/24"]}}}),
         json!({"server": false, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}}),
     ] {
-        let agent = TestAgent::with(&config.to_string()).await;
+        let agent = TestAgent::with_config(&config.to_string()).await;
         let answer = transfer(&agent).await;
         assert_eq!(
             (answer.code(), answer.message.answers.len()),
@@ -88,7 +89,7 @@ async fn strangers_and_client_agents_transfer_nothing() {
 }
 
 #[tokio::test]
-async fn a_reload_puts_the_serial_above_that_of_a_secondary_and_the_settings_into_the_zone() {
+async fn reload_raises_serial_above_secondary_and_applies_soa_settings() {
     // The secondary holds the zone of an earlier cluster, whose serial ran far ahead of the clock.
     let ahead = u32::try_from(clock::since_epoch().as_secs()).unwrap() + 100_000_000;
     let zones = Directory::new();
@@ -97,10 +98,10 @@ async fn a_reload_puts_the_serial_above_that_of_a_secondary_and_the_settings_int
         &format!("@ 0 SOA ns.consul. host.consul. {ahead} 1 1 1 1\n"),
     );
     let secondary =
-        TestAgent::with(&json!({"domain": "other", "zones_dir": zones.0}).to_string()).await;
+        TestAgent::with_config(&json!({"domain": "other", "zones_dir": zones.0}).to_string()).await;
     let directory = Directory::new();
     directory.write("c.json", "{}");
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     for refresh in [11, 12] {
         let dns = json!({"soa": {"refresh": refresh}, "transfer": {"notify": [secondary.dns()]}});
         directory.write("c.json", &json!({"dns_config": dns}).to_string());
@@ -114,14 +115,14 @@ async fn a_reload_puts_the_serial_above_that_of_a_secondary_and_the_settings_int
 }
 
 #[tokio::test]
-async fn a_notify_is_repeated_until_it_is_answered_and_changes_share_one() {
+async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let agent =
         primary(json!({"notify": [socket.local_addr().unwrap()], "notify_pause": "500ms"})).await;
     let current = serial(&agent).await;
     let mut unanswered = 0;
     while unanswered < 2 {
-        unanswered += usize::from(notified(&socket).await.1 == current);
+        unanswered += usize::from(receive_notify(&socket).await.1 == current);
     }
     let (start, mut count) = (clock::now(), 0);
     let change = async {
@@ -132,7 +133,7 @@ async fn a_notify_is_repeated_until_it_is_answered_and_changes_share_one() {
     };
     let answer = async {
         loop {
-            let (message, serial, sender) = notified(&socket).await;
+            let (message, serial, sender) = receive_notify(&socket).await;
             socket
                 .send_to(&message.into_response().to_vec().unwrap(), sender)
                 .await

@@ -7,40 +7,40 @@ use herald_testkit::Directory;
 
 use super::{Node, connect, setup};
 
-fn key(octet: u8) -> Vec<u8> {
-    vec![octet; 32]
+fn key(byte: u8) -> Vec<u8> {
+    vec![byte; 32]
 }
 
-fn ring(octet: u8) -> Keyring {
-    Keyring::new(Key::new(&key(octet)).unwrap())
+fn ring(byte: u8) -> Keyring {
+    Keyring::new(Key::new(&key(byte)).unwrap())
 }
 
-fn base64(octet: u8) -> String {
-    ring(octet).primary().to_base64()
+fn base64(byte: u8) -> String {
+    ring(byte).primary().to_base64()
 }
 
-async fn ask(node: &Node, operation: KeyOperation) -> KeyReport {
-    node.pool.keys(operation, 0).await.unwrap()
+async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
+    node.pool.keyring_operation(operation, 0).await.unwrap()
 }
 
 /// Returns whether all `members` members responded with success.
 fn all_done(report: &KeyReport, members: usize) -> bool {
     report.members == members
-        && report.answers.len() == members
-        && report.answers.iter().all(|(_, answer)| answer.done)
+        && report.responses.len() == members
+        && report.responses.iter().all(|(_, answer)| answer.success)
 }
 
 #[tokio::test]
-async fn members_with_one_key_form_a_pool_that_others_do_not_enter() {
+async fn only_members_with_the_key_can_join() {
     let nodes = [
-        setup("a", 80).keyring(ring(1)).start(),
-        setup("b", 81).keyring(ring(1)).start(),
+        setup("a", 80).with_keyring(ring(1)).start(),
+        setup("b", 81).with_keyring(ring(1)).start(),
     ];
     connect(&nodes).await;
-    assert!(nodes[0].pool.encrypted());
+    assert!(nodes[0].pool.is_encrypted());
     let target = [nodes[0].address().to_string()];
     for outsider in [
-        setup("c", 82).keyring(ring(2)).start(),
+        setup("c", 82).with_keyring(ring(2)).start(),
         setup("d", 83).start(),
     ] {
         let joined = outsider.pool.join(&target, false).await;
@@ -55,21 +55,21 @@ async fn members_with_one_key_form_a_pool_that_others_do_not_enter() {
 }
 
 #[tokio::test]
-async fn keys_are_rotated_over_all_members_and_kept() {
+async fn keys_are_rotated_on_all_members_and_persisted() {
     let directory = Directory::new();
     let file = directory.0.join("local.keyring");
-    let mut first = setup("a", 85).keyring(ring(1));
+    let mut first = setup("a", 85).with_keyring(ring(1));
     first.config.keyring_file = Some(file.clone());
     let nodes = [
         first.start(),
-        setup("b", 86).keyring(ring(1)).start(),
-        setup("c", 87).keyring(ring(1)).start(),
+        setup("b", 86).with_keyring(ring(1)).start(),
+        setup("c", 87).with_keyring(ring(1)).start(),
     ];
     connect(&nodes).await;
-    let missing = ask(&nodes[1], KeyOperation::Use(key(2))).await;
-    assert_eq!(missing.answers.len(), 3);
-    for (_, answer) in missing.answers {
-        assert!(!answer.done);
+    let missing = key_operation(&nodes[1], KeyOperation::Use(key(2))).await;
+    assert_eq!(missing.responses.len(), 3);
+    for (_, answer) in missing.responses {
+        assert!(!answer.success);
         assert_eq!(answer.message, "requested key is not in the keyring");
     }
     for operation in [
@@ -77,22 +77,22 @@ async fn keys_are_rotated_over_all_members_and_kept() {
         KeyOperation::Use(key(2)),
         KeyOperation::Remove(key(1)),
     ] {
-        let report = ask(&nodes[1], operation).await;
+        let report = key_operation(&nodes[1], operation).await;
         assert!(all_done(&report, 3), "{report:?}");
     }
-    let listed = ask(&nodes[2], KeyOperation::List).await;
+    let listed = key_operation(&nodes[2], KeyOperation::List).await;
     assert!(all_done(&listed, 3), "{listed:?}");
-    for (_, answer) in listed.answers {
+    for (_, answer) in listed.responses {
         assert_eq!(answer.keys, [base64(2)]);
         assert_eq!(answer.primary, base64(2));
     }
     assert_eq!(Keyring::load(&file).unwrap(), ring(2));
     // No packet failed to decrypt during the rotation.
-    nodes[0].pool.fire("x", b"", false).await.unwrap();
+    nodes[0].pool.fire_event("x", b"", false).await.unwrap();
     let undecrypted = "herald_gossip_dropped_total{pool=\"lan\",reason=\"key\"}";
     for node in &nodes {
         assert_eq!(node.alive().len(), 3);
-        assert!(node.figure(undecrypted) < f64::EPSILON);
+        assert!(node.metric(undecrypted) < f64::EPSILON);
     }
     for node in nodes {
         node.kill().await;
@@ -100,12 +100,12 @@ async fn keys_are_rotated_over_all_members_and_kept() {
 }
 
 #[tokio::test]
-async fn a_pool_without_keys_says_so() {
+async fn key_operation_fails_on_an_unencrypted_pool() {
     let nodes = Node::cluster(["a", "b"], 90).await;
-    let report = ask(&nodes[0], KeyOperation::Install(key(1))).await;
-    assert_eq!((report.members, report.answers.len()), (2, 2));
-    for (_, answer) in report.answers {
-        assert!(!answer.done);
+    let report = key_operation(&nodes[0], KeyOperation::Install(key(1))).await;
+    assert_eq!((report.members, report.responses.len()), (2, 2));
+    for (_, answer) in report.responses {
+        assert!(!answer.success);
         assert_eq!(
             answer.message,
             "No keyring to modify (encryption not enabled)"

@@ -4,7 +4,7 @@ use herald_gossip::serf::UserEvent;
 
 use super::Node;
 
-async fn next(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) -> UserEvent {
+async fn next_event(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) -> UserEvent {
     let limit = std::time::Duration::from_secs(10);
     let event = tokio::time::timeout(limit, events.recv()).await;
     event.expect("the event comes within 10 s").unwrap()
@@ -13,10 +13,17 @@ async fn next(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) -> UserE
 #[tokio::test]
 async fn events_reach_all_members_in_both_directions_once() {
     let nodes = Node::cluster(["a", "b", "c"], 70).await;
-    let mut followers: Vec<_> = nodes.iter().map(|node| node.pool.events()).collect();
-    let first = nodes[0].pool.fire("deploy", b"v1", false).await.unwrap();
-    for follower in &mut followers {
-        let event = next(follower).await;
+    let mut subscribers: Vec<_> = nodes
+        .iter()
+        .map(|node| node.pool.subscribe_events())
+        .collect();
+    let first = nodes[0]
+        .pool
+        .fire_event("deploy", b"v1", false)
+        .await
+        .unwrap();
+    for subscriber in &mut subscribers {
+        let event = next_event(subscriber).await;
         let expected = UserEvent {
             time: first,
             name: "deploy".to_owned(),
@@ -25,17 +32,27 @@ async fn events_reach_all_members_in_both_directions_once() {
         };
         assert_eq!(event, expected);
     }
-    let second = nodes[2].pool.fire("deploy", b"v2", true).await.unwrap();
+    let second = nodes[2]
+        .pool
+        .fire_event("deploy", b"v2", true)
+        .await
+        .unwrap();
     assert!(second > first);
-    for follower in &mut followers {
-        let event = next(follower).await;
+    for subscriber in &mut subscribers {
+        let event = next_event(subscriber).await;
         assert_eq!((event.time, &*event.payload), (second, &b"v2"[..]));
         assert!(event.coalesce);
     }
     let long = vec![0; 600];
-    assert!(nodes[0].pool.fire("long", &long, false).await.is_err());
-    for follower in &mut followers {
-        assert!(follower.try_recv().is_err(), "each event comes once");
+    assert!(
+        nodes[0]
+            .pool
+            .fire_event("long", &long, false)
+            .await
+            .is_err()
+    );
+    for subscriber in &mut subscribers {
+        assert!(subscriber.try_recv().is_err(), "each event comes once");
     }
     for node in nodes {
         node.kill().await;
@@ -43,21 +60,21 @@ async fn events_reach_all_members_in_both_directions_once() {
 }
 
 #[tokio::test]
-async fn one_that_joins_later_hears_of_earlier_events_unless_it_ignores_them() {
+async fn late_joiner_receives_earlier_events_unless_it_ignores_them() {
     let [old] = Node::cluster(["a"], 75).await;
-    old.pool.fire("before", b"1", false).await.unwrap();
+    old.pool.fire_event("before", b"1", false).await.unwrap();
     let target = [old.address().to_string()];
-    let curious = super::setup("b", 76).start();
-    let mut heard = curious.pool.events();
-    assert_eq!(curious.pool.join(&target, false).await.reached, 1);
-    assert_eq!(next(&mut heard).await.name, "before");
-    let ignorant = super::setup("c", 77).start();
-    let mut ignored = ignorant.pool.events();
-    assert_eq!(ignorant.pool.join(&target, true).await.reached, 1);
-    old.pool.fire("after", b"2", false).await.unwrap();
-    assert_eq!(next(&mut ignored).await.name, "after");
-    assert_eq!(next(&mut heard).await.name, "after");
-    for node in [old, curious, ignorant] {
+    let late_joiner = super::setup("b", 76).start();
+    let mut received = late_joiner.pool.subscribe_events();
+    assert_eq!(late_joiner.pool.join(&target, false).await.reached, 1);
+    assert_eq!(next_event(&mut received).await.name, "before");
+    let ignoring_joiner = super::setup("c", 77).start();
+    let mut ignored = ignoring_joiner.pool.subscribe_events();
+    assert_eq!(ignoring_joiner.pool.join(&target, true).await.reached, 1);
+    old.pool.fire_event("after", b"2", false).await.unwrap();
+    assert_eq!(next_event(&mut ignored).await.name, "after");
+    assert_eq!(next_event(&mut received).await.name, "after");
+    for node in [old, late_joiner, ignoring_joiner] {
         node.kill().await;
     }
 }

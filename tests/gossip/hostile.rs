@@ -23,18 +23,18 @@ impl Noise {
         self.0
     }
 
-    fn octets(&mut self, count: usize) -> Vec<u8> {
+    fn bytes(&mut self, count: usize) -> Vec<u8> {
         (0..count).map(|_| self.next().to_le_bytes()[3]).collect()
     }
 
     /// Returns a plausible message type followed by random bytes.
     fn message(&mut self) -> Vec<u8> {
         let length = usize::try_from(self.next() % 600).unwrap();
-        let mut octets = self.octets(length);
-        if let Some(first) = octets.first_mut() {
+        let mut bytes = self.bytes(length);
+        if let Some(first) = bytes.first_mut() {
             *first %= 16;
         }
-        octets
+        bytes
     }
 }
 
@@ -54,45 +54,49 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn noise_changes_nothing() {
+async fn random_packets_and_streams_change_nothing() {
     let nodes = Node::cluster(["a", "b"], 110).await;
     let before = nodes[0].pool.members();
-    let stranger = UdpSocket::bind("127.0.21.112:0").await.unwrap();
+    let attacker = UdpSocket::bind("127.0.21.112:0").await.unwrap();
     let seed = 0x9e37_79b9_7f4a_7c15;
     let mut noise = Noise(seed);
     let received = "herald_gossip_packets_received_total{pool=\"lan\"}";
-    let start = nodes[0].figure(received);
+    let start = nodes[0].metric(received);
     for sent in 1..=4_000 {
-        let octets = noise.message();
-        stranger.send_to(&octets, nodes[0].address()).await.unwrap();
+        let bytes = noise.message();
+        attacker.send_to(&bytes, nodes[0].address()).await.unwrap();
         // Send no faster than the node reads: packets that the kernel drops test nothing.
         if sent % 100 == 0 {
             let expected = start + f64::from(sent) * 0.9;
-            eventually(async || nodes[0].figure(received) >= expected).await;
+            eventually(async || nodes[0].metric(received) >= expected).await;
         }
     }
     for _ in 0..200 {
         let mut stream = connect_from([127, 0, 21, 112], nodes[0].address())
             .await
             .unwrap();
-        let octets = noise.message();
+        let bytes = noise.message();
         // The node may close the stream before it has read everything.
-        let _ = stream.write_all(&octets).await;
+        let _ = stream.write_all(&bytes).await;
         let _ = stream.shutdown().await;
         assert!(is_closed(&mut stream).await, "seed {seed}");
     }
-    nodes[0].pool.fire("still there", b"", false).await.unwrap();
+    nodes[0]
+        .pool
+        .fire_event("still there", b"", false)
+        .await
+        .unwrap();
     assert_eq!(nodes[0].pool.members(), before);
     assert_eq!(nodes[1].pool.members(), before);
     let malformed = "herald_gossip_dropped_total{pool=\"lan\",reason=\"malformed\"}";
-    assert!(nodes[0].figure(malformed) > 1_000.0);
+    assert!(nodes[0].metric(malformed) > 1_000.0);
     for node in nodes {
         node.kill().await;
     }
 }
 
 #[tokio::test]
-async fn one_that_cannot_be_read_is_told_so() {
+async fn undecodable_stream_gets_an_error_response() {
     let node = setup("a", 115).start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
     // A message type that is not valid on a stream.
@@ -107,21 +111,21 @@ async fn one_that_cannot_be_read_is_told_so() {
 #[tokio::test]
 async fn a_slow_stream_is_closed() {
     let mut slow = setup("a", 120);
-    slow.config.swim.stream_deadline = Duration::from_millis(300);
+    slow.config.swim.stream_timeout = Duration::from_millis(300);
     let node = slow.start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
     stream.write_all(&[6]).await.unwrap();
     assert!(is_closed(&mut stream).await);
     let timed_out = "herald_gossip_streams_total{pool=\"lan\",end=\"timed_out\"}";
-    eventually(async || node.figure(timed_out) >= 1.0).await;
+    eventually(async || node.metric(timed_out) >= 1.0).await;
     node.kill().await;
 }
 
 #[tokio::test]
 async fn the_129th_stream_and_the_ninth_of_one_address_are_closed() {
-    let mut patient = setup("a", 125);
-    patient.config.swim.stream_deadline = Duration::from_secs(60);
-    let node = patient.start();
+    let mut long_deadline = setup("a", 125);
+    long_deadline.config.swim.stream_timeout = Duration::from_secs(60);
+    let node = long_deadline.start();
     let mut open = Vec::new();
     for last in 130..146 {
         for _ in 0..8 {
@@ -140,13 +144,13 @@ async fn the_129th_stream_and_the_ninth_of_one_address_are_closed() {
         .unwrap();
     assert!(is_closed(&mut one_more).await);
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";
-    assert!((node.figure(too_many) - 2.0).abs() < f64::EPSILON);
+    assert!((node.metric(too_many) - 2.0).abs() < f64::EPSILON);
     // New streams are accepted again once these are closed.
     drop(open);
     let other = setup("b", 126).start();
     let target = [node.address().to_string()];
     eventually(async || other.pool.join(&target, false).await.reached == 1).await;
-    other.sees("a", Alive).await;
+    other.wait_for_status("a", Alive).await;
     node.kill().await;
     other.kill().await;
 }

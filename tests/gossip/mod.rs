@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_gossip::admission::{Admission, Open};
+use herald_gossip::admission::{Admission, AdmitAll};
 use herald_gossip::keyring::Keyring;
-use herald_gossip::pool::{Config, Pool, Scope, StartError};
-use herald_gossip::serf::{self, Own, Tags};
+use herald_gossip::pool::{GossipPoolConfig, Pool, Scope, StartError};
+use herald_gossip::serf::{self, LocalNode, Tags};
 use herald_gossip::{swim, wire};
 use herald_types::MemberStatus;
 
@@ -32,7 +32,7 @@ pub(crate) struct Node {
 
 /// The configuration of a node that has not started yet.
 pub(crate) struct Setup {
-    pub(crate) config: Config,
+    pub(crate) config: GossipPoolConfig,
     pub(crate) admission: Arc<dyn Admission>,
 }
 
@@ -40,31 +40,31 @@ pub(crate) struct Setup {
 pub(crate) fn setup(name: &str, last: u8) -> Setup {
     let bind = SocketAddr::from(([127, 0, 21, last], 0));
     Setup {
-        config: Config {
+        config: GossipPoolConfig {
             scope: Scope::Lan,
             bind,
-            own: Own {
+            own: LocalNode {
                 name: name.into(),
                 address: bind,
                 tags: tags(&[("role", "test"), ("of", name)]),
             },
-            swim: swim::Config {
-                stream_deadline: Duration::from_secs(5),
+            swim: swim::SwimConfig {
+                stream_timeout: Duration::from_secs(5),
                 push_pull_interval: Duration::from_secs(2),
                 probe_interval: Duration::from_millis(200),
                 probe_timeout: Duration::from_millis(100),
                 gossip_interval: Duration::from_millis(20),
                 suspicion_multiplier: 2,
                 suspicion_max_multiplier: 2,
-                ..swim::Config::lan()
+                ..swim::SwimConfig::lan()
             },
-            serf: serf::Config {
+            serf: serf::SerfConfig {
                 reconnect_interval: Duration::from_millis(500),
                 broadcast_timeout: Duration::from_secs(2),
                 leave_propagate_delay: Duration::from_millis(100),
-                ..serf::Config::default()
+                ..serf::SerfConfig::default()
             },
-            wire: wire::Settings {
+            wire: wire::WireSettings {
                 label: Arc::from([]),
                 compress: true,
                 verify_incoming: true,
@@ -74,10 +74,10 @@ pub(crate) fn setup(name: &str, last: u8) -> Setup {
             keyring_file: None,
             snapshot: None,
             rejoin_after_leave: false,
-            allowed: Vec::new(),
-            streams_max: 128,
+            allowed_networks: Vec::new(),
+            max_streams: 128,
         },
-        admission: Arc::new(Open),
+        admission: Arc::new(AdmitAll),
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn tags(pairs: &[(&str, &str)]) -> Tags {
 }
 
 impl Setup {
-    pub(crate) fn keyring(mut self, keyring: Keyring) -> Self {
+    pub(crate) fn with_keyring(mut self, keyring: Keyring) -> Self {
         self.config.keyring = Some(keyring);
         self
     }
@@ -142,7 +142,7 @@ impl Node {
     }
 
     /// Waits until this node sees `name` with `status`.
-    pub(crate) async fn sees(&self, name: &str, status: MemberStatus) {
+    pub(crate) async fn wait_for_status(&self, name: &str, status: MemberStatus) {
         eventually(async || self.status_of(name) == status).await;
     }
 
@@ -161,8 +161,8 @@ impl Node {
     }
 
     /// Returns the value of a metric, or 0 if it is absent.
-    pub(crate) fn figure(&self, line: &str) -> f64 {
-        let text = self.metrics.text();
+    pub(crate) fn metric(&self, line: &str) -> f64 {
+        let text = self.metrics.to_openmetrics();
         let found = text.lines().find_map(|have| have.strip_prefix(line));
         found.map_or(0.0, |value| value.trim().parse().unwrap())
     }

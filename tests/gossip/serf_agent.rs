@@ -16,7 +16,7 @@ use super::{Node, setup};
 const PROGRAM: &str = "serf";
 
 /// Timeout for a real agent, which probes once a second and suspects a member for three.
-const PATIENCE: Duration = Duration::from_secs(40);
+const SERF_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A running serf agent, killed on drop.
 struct SerfAgent {
@@ -28,18 +28,18 @@ struct SerfAgent {
 }
 
 /// Polls `condition` until it returns true, with a timeout that suits a real agent.
-async fn in_time(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let held = tokio::time::timeout(PATIENCE, poll).await;
-    held.unwrap_or_else(|_| panic!("{what} within {PATIENCE:?}"));
+    let held = tokio::time::timeout(SERF_TIMEOUT, poll).await;
+    held.unwrap_or_else(|_| panic!("{what} within {SERF_TIMEOUT:?}"));
 }
 
 /// Returns a free port on `ip`, since serf does not accept port 0.
-fn free(ip: IpAddr) -> SocketAddr {
+fn free_address(ip: IpAddr) -> SocketAddr {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     listener.local_addr().unwrap()
 }
@@ -47,13 +47,13 @@ fn free(ip: IpAddr) -> SocketAddr {
 impl SerfAgent {
     /// Starts an agent `name` on 127.0.21.`last`, and waits until it accepts commands. It writes
     /// its events to a file.
-    async fn start(name: &str, last: u8, more: &[&str]) -> Self {
-        Self::start_at(name, free([127, 0, 21, last].into()), more).await
+    async fn start(name: &str, last: u8, extra: &[&str]) -> Self {
+        Self::start_at(name, free_address([127, 0, 21, last].into()), extra).await
     }
 
-    async fn start_at(name: &str, gossip: SocketAddr, more: &[&str]) -> Self {
+    async fn start_at(name: &str, gossip: SocketAddr, extra: &[&str]) -> Self {
         let directory = Directory::new();
-        let commands = free(gossip.ip());
+        let commands = free_address(gossip.ip());
         let events = directory.0.join("events");
         // The payload has no trailing newline.
         let handler = format!(
@@ -68,7 +68,7 @@ impl SerfAgent {
             .arg(format!("-node={name}"))
             .args(["-profile=local", "-tag", "kind=serf"])
             .arg(format!("-event-handler={handler}"))
-            .args(more);
+            .args(extra);
         let process = Process::start(command, &directory.0.join("log")).unwrap();
         let agent = Self {
             process,
@@ -76,7 +76,7 @@ impl SerfAgent {
             commands,
             directory,
         };
-        in_time("serf answers", async || {
+        wait_for("serf answers", async || {
             agent.run("info", &[]).await.status.success()
         })
         .await;
@@ -93,12 +93,12 @@ impl SerfAgent {
             .arg(format!("-rpc-addr={}", self.commands))
             .args(arguments)
             .output();
-        let output = tokio::time::timeout(PATIENCE, output).await;
+        let output = tokio::time::timeout(SERF_TIMEOUT, output).await;
         output.expect("the command exits in time").unwrap()
     }
 
     /// Runs a command that must succeed, and returns its output.
-    async fn ask(&self, command: &str, arguments: &[&str]) -> String {
+    async fn run_ok(&self, command: &str, arguments: &[&str]) -> String {
         let output = self.run(command, arguments).await;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let error = String::from_utf8_lossy(&output.stderr);
@@ -107,7 +107,7 @@ impl SerfAgent {
     }
 
     async fn member(&self, name: &str) -> Value {
-        let text = self.ask("members", &["-format=json"]).await;
+        let text = self.run_ok("members", &["-format=json"]).await;
         let members: Value = serde_json::from_str(&text).unwrap();
         let members = members["members"].as_array().cloned().unwrap_or_default();
         let found = members.into_iter().find(|member| member["name"] == name);
@@ -115,9 +115,9 @@ impl SerfAgent {
     }
 
     /// Waits until serf shows `name` with `status`.
-    async fn sees(&self, name: &str, status: &str) {
+    async fn wait_for_status(&self, name: &str, status: &str) {
         let what = format!("serf shows {name} as {status}");
-        in_time(&what, async || self.member(name).await["status"] == status).await;
+        wait_for(&what, async || self.member(name).await["status"] == status).await;
     }
 
     /// Returns the events that serf has received.
@@ -138,14 +138,14 @@ async fn pair(last: u8) -> (Node, SerfAgent) {
     let serf = SerfAgent::start("s", last + 1, &[]).await;
     let joined = node.pool.join(&[serf.address()], false).await;
     assert_eq!((joined.reached, joined.failed), (1, Vec::new()));
-    serf.sees("h", "alive").await;
-    node.sees("s", Alive).await;
+    serf.wait_for_status("h", "alive").await;
+    node.wait_for_status("s", Alive).await;
     (node, serf)
 }
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn both_see_each_other_with_tags_events_and_distances() {
+async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     let (node, serf) = pair(150).await;
     let member = serf.member("h").await;
     assert_eq!(member["addr"], node.address().to_string());
@@ -154,41 +154,44 @@ async fn both_see_each_other_with_tags_events_and_distances() {
     assert_eq!(members[1].tags["kind"], "serf");
     assert_eq!(members[1].port, serf.gossip.port());
     // Events, from either side.
-    node.pool.fire("from-herald", b"1", false).await.unwrap();
-    in_time("serf hears the event", async || {
+    node.pool
+        .fire_event("from-herald", b"1", false)
+        .await
+        .unwrap();
+    wait_for("serf hears the event", async || {
         serf.events() == "from-herald 1\n"
     })
     .await;
-    let mut events = node.pool.events();
-    serf.ask("event", &["-coalesce=false", "from-serf", "2"])
+    let mut events = node.pool.subscribe_events();
+    serf.run_ok("event", &["-coalesce=false", "from-serf", "2"])
         .await;
-    let event = tokio::time::timeout(PATIENCE, events.recv()).await;
+    let event = tokio::time::timeout(SERF_TIMEOUT, events.recv()).await;
     let event = event.expect("the event comes in time").unwrap();
     assert_eq!((&*event.name, &*event.payload), ("from-serf", &b"2"[..]));
     // A query that all members acknowledge.
-    let reached = serf.ask("reachability", &[]).await;
+    let reached = serf.run_ok("reachability", &[]).await;
     assert!(
         reached.contains("Successfully contacted all live nodes"),
         "{reached}"
     );
     // Tags that change on either side.
-    serf.ask("tags", &["-set", "kind=changed"]).await;
-    in_time("tags of serf arrive", async || {
+    serf.run_ok("tags", &["-set", "kind=changed"]).await;
+    wait_for("tags of serf arrive", async || {
         node.pool.members()[1].tags["kind"] == "changed"
     })
     .await;
     let tags = super::tags(&[("of", "other")]);
     node.pool.set_tags(tags).await.unwrap();
-    in_time("tags arrive at serf", async || {
+    wait_for("tags arrive at serf", async || {
         serf.member("h").await["tags"]["of"] == "other"
     })
     .await;
     // Each has measured its distance to the other.
-    in_time("serf knows a distance", async || {
+    wait_for("serf knows a distance", async || {
         serf.run("rtt", &["h", "s"]).await.status.success()
     })
     .await;
-    in_time("a coordinate of serf arrives", async || {
+    wait_for("a coordinate of serf arrives", async || {
         node.pool.coordinate_of("s").is_some()
     })
     .await;
@@ -198,71 +201,71 @@ async fn both_see_each_other_with_tags_events_and_distances() {
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn each_sees_that_the_other_was_killed_and_came_back() {
+async fn herald_and_serf_detect_each_others_failure_and_return() {
     let (node, serf) = pair(155).await;
-    let place = serf.gossip;
+    let previous_address = serf.gossip;
     serf.kill();
-    in_time("serf has failed", async || node.status_of("s") == Failed).await;
+    wait_for("serf has failed", async || node.status_of("s") == Failed).await;
     // A failed member's name stays bound to its address.
     let join = format!("-join={}", node.address());
-    let serf = SerfAgent::start_at("s", place, &[&join]).await;
-    node.sees("s", Alive).await;
-    serf.sees("h", "alive").await;
+    let serf = SerfAgent::start_at("s", previous_address, &[&join]).await;
+    node.wait_for_status("s", Alive).await;
+    serf.wait_for_status("h", "alive").await;
     let address = node.address();
     node.kill().await;
-    serf.sees("h", "failed").await;
+    serf.wait_for_status("h", "failed").await;
     let mut again = setup("h", 155);
     (again.config.bind, again.config.own.address) = (address, address);
     let again = again.start();
     let joined = again.pool.join(&[serf.address()], false).await;
     assert_eq!(joined.reached, 1, "{joined:?}");
-    serf.sees("h", "alive").await;
+    serf.wait_for_status("h", "alive").await;
     again.kill().await;
     serf.kill();
 }
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn each_sees_that_the_other_has_left() {
+async fn herald_and_serf_see_each_other_leave() {
     let (node, serf) = pair(160).await;
-    serf.ask("leave", &[]).await;
-    in_time("serf has left", async || node.status_of("s") == Left).await;
+    serf.run_ok("leave", &[]).await;
+    wait_for("serf has left", async || node.status_of("s") == Left).await;
     // A member that has left may return at another address.
     let serf = SerfAgent::start("s", 162, &[&format!("-join={}", node.address())]).await;
-    node.sees("s", Alive).await;
-    serf.sees("h", "alive").await;
+    node.wait_for_status("s", Alive).await;
+    serf.wait_for_status("h", "alive").await;
     node.pool.leave().await.unwrap();
-    serf.sees("h", "left").await;
+    serf.wait_for_status("h", "left").await;
     serf.kill();
     node.kill().await;
 }
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn a_failed_member_is_declared_gone_from_either_side() {
+async fn force_leave_works_from_either_side() {
     let (node, serf) = pair(165).await;
     let second = SerfAgent::start("t", 167, &[&format!("-join={}", serf.address())]).await;
-    node.sees("t", Alive).await;
+    node.wait_for_status("t", Alive).await;
     second.kill();
-    in_time("it has failed", async || node.status_of("t") == Failed).await;
-    serf.sees("t", "failed").await;
+    wait_for("it has failed", async || node.status_of("t") == Failed).await;
+    serf.wait_for_status("t", "failed").await;
     node.pool.force_leave("t", false).await.unwrap();
-    serf.sees("t", "left").await;
+    serf.wait_for_status("t", "left").await;
     let third = setup("u", 168).start();
     third.join(&node).await;
-    serf.sees("u", "alive").await;
+    serf.wait_for_status("u", "alive").await;
     third.kill().await;
-    serf.sees("u", "failed").await;
-    in_time("it has failed", async || node.status_of("u") == Failed).await;
-    serf.ask("force-leave", &["u"]).await;
-    in_time("it has left", async || node.status_of("u") == Left).await;
+    serf.wait_for_status("u", "failed").await;
+    wait_for("it has failed", async || node.status_of("u") == Failed).await;
+    serf.run_ok("force-leave", &["u"]).await;
+    wait_for("it has left", async || node.status_of("u") == Left).await;
     node.kill().await;
     serf.kill();
 }
 
 /// Returns the keys that serf lists, and how many members have each.
 async fn keys(serf: &SerfAgent) -> Vec<(String, String)> {
-    let listed = serf.ask("keys", &["-list"]).await;
+    let listed = serf.run_ok("keys", &["-list"]).await;
     let lines = listed.lines().filter(|line| line.ends_with(']'));
     let pairs = lines.map(|line| {
         let (key, count) = line.trim().split_once(' ').unwrap();
@@ -274,40 +277,44 @@ async fn keys(serf: &SerfAgent) -> Vec<(String, String)> {
 #[tokio::test]
 #[ignore = "needs serf"]
 async fn keys_are_rotated_from_either_side() {
-    let key = |octet: u8| Key::new(&[octet; 32]).unwrap();
-    let node = setup("h", 170).keyring(Keyring::new(key(1))).start();
+    let key = |byte: u8| Key::new(&[byte; 32]).unwrap();
+    let node = setup("h", 170).with_keyring(Keyring::new(key(1))).start();
     let encrypt = format!("-encrypt={}", key(1).to_base64());
     let join = format!("-join={}", node.address());
     let serf = SerfAgent::start("s", 171, &[&encrypt, &join]).await;
-    node.sees("s", Alive).await;
-    serf.sees("h", "alive").await;
+    node.wait_for_status("s", Alive).await;
+    serf.wait_for_status("h", "alive").await;
     // With serf's commands: install the new key, use it, and remove the old one.
     let second = key(2).to_base64();
-    serf.ask("keys", &["-install", &second]).await;
-    serf.ask("keys", &["-use", &second]).await;
-    serf.ask("keys", &["-remove", &key(1).to_base64()]).await;
+    serf.run_ok("keys", &["-install", &second]).await;
+    serf.run_ok("keys", &["-use", &second]).await;
+    serf.run_ok("keys", &["-remove", &key(1).to_base64()]).await;
     assert_eq!(keys(&serf).await, [(second, "[2/2]".to_owned())]);
     // Rotate again, this time from herald.
     for operation in [
-        KeyOperation::Install(key(3).octets().to_vec()),
-        KeyOperation::Use(key(3).octets().to_vec()),
-        KeyOperation::Remove(key(2).octets().to_vec()),
+        KeyOperation::Install(key(3).as_bytes().to_vec()),
+        KeyOperation::Use(key(3).as_bytes().to_vec()),
+        KeyOperation::Remove(key(2).as_bytes().to_vec()),
         KeyOperation::List,
     ] {
-        let report = node.pool.keys(operation, 0).await.unwrap();
-        assert_eq!((report.members, report.answers.len()), (2, 2), "{report:?}");
+        let report = node.pool.keyring_operation(operation, 0).await.unwrap();
+        assert_eq!(
+            (report.members, report.responses.len()),
+            (2, 2),
+            "{report:?}"
+        );
         assert!(
-            report.answers.iter().all(|(_, answer)| answer.done),
+            report.responses.iter().all(|(_, answer)| answer.success),
             "{report:?}"
         );
     }
     let third = key(3).to_base64();
     assert_eq!(keys(&serf).await, [(third, "[2/2]".to_owned())]);
     // A node with only the first key cannot join.
-    let stranger = setup("x", 172).keyring(Keyring::new(key(1))).start();
-    let joined = stranger.pool.join(&[serf.address()], false).await;
+    let outsider = setup("x", 172).with_keyring(Keyring::new(key(1))).start();
+    let joined = outsider.pool.join(&[serf.address()], false).await;
     assert_eq!(joined.reached, 0, "{joined:?}");
-    for node in [node, stranger] {
+    for node in [node, outsider] {
         node.kill().await;
     }
     serf.kill();

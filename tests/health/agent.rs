@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
-use crate::support::peers::{Peer, answer};
+use crate::support::peers::{Peer, http_response};
 
 /// Returns a check's `status output`, as the agent reports it.
 async fn check(agent: &TestAgent, id: &str) -> String {
@@ -18,30 +18,30 @@ async fn check(agent: &TestAgent, id: &str) -> String {
     format!("{} {}", text("Status"), text("Output"))
 }
 
-async fn eventually_says(agent: &TestAgent, id: &str, part: &str) {
+async fn wait_for_check(agent: &TestAgent, id: &str, part: &str) {
     eventually(async || check(agent, id).await.contains(part)).await;
 }
 
 async fn instances(agent: &TestAgent, name: &str) -> usize {
-    let answer = agent.ask(&format!("{name} A")).await;
+    let answer = agent.query(&format!("{name} A")).await;
     answer.message.answers.len()
 }
 
 /// Starts a web server that can be switched up or down, and counts its requests.
 async fn switchable() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
     let up = Arc::new(AtomicBool::new(true));
-    let asked = Arc::new(AtomicUsize::new(0));
-    let (own_up, own_asked) = (Arc::clone(&up), Arc::clone(&asked));
+    let requests = Arc::new(AtomicUsize::new(0));
+    let (server_up, server_requests) = (Arc::clone(&up), Arc::clone(&requests));
     let peer = Peer::http(None, move |_| {
-        own_asked.fetch_add(1, Ordering::Relaxed);
-        if own_up.load(Ordering::Relaxed) {
-            answer("200 OK", "up")
+        server_requests.fetch_add(1, Ordering::Relaxed);
+        if server_up.load(Ordering::Relaxed) {
+            http_response("200 OK", "up")
         } else {
-            answer("500 Internal Server Error", "down")
+            http_response("500 Internal Server Error", "down")
         }
     })
     .await;
-    (peer, up, asked)
+    (peer, up, requests)
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn an_instance_leaves_dns_with_its_check_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_healthy_new_service_is_in_dns_long_before_its_interval_is_over() {
+async fn new_healthy_service_is_in_dns_before_its_first_interval() {
     let agent = TestAgent::start().await;
     let (peer, _, _) = switchable().await;
     let url = format!("http://{}/health", peer.address);
@@ -85,9 +85,9 @@ async fn a_healthy_new_service_is_in_dns_long_before_its_interval_is_over() {
 }
 
 #[tokio::test]
-async fn the_catalog_has_the_reason_why_a_new_service_fails() {
+async fn first_failure_output_reaches_the_catalog() {
     let agent = TestAgent::start().await;
-    let url = format!("http://{}/", crate::support::peers::nobody());
+    let url = format!("http://{}/", crate::support::peers::closed_port());
     agent
         .register(json!({"Name": "web", "Check": {"HTTP": url, "Interval": "100h"}}))
         .await;
@@ -100,7 +100,7 @@ async fn the_catalog_has_the_reason_why_a_new_service_fails() {
 }
 
 #[tokio::test]
-async fn a_check_with_only_a_path_asks_its_service() {
+async fn path_only_http_check_targets_its_service() {
     let agent = TestAgent::start().await;
     let (peer, _, _) = switchable().await;
     // Quarkus registers its checks this way.
@@ -120,7 +120,7 @@ async fn a_check_with_only_a_path_asks_its_service() {
 }
 
 #[tokio::test]
-async fn two_services_whose_checks_share_an_id_each_follow_their_own() {
+async fn services_whose_checks_share_an_id_are_checked_independently() {
     let agent = TestAgent::start().await;
     let (first, up, _) = switchable().await;
     let (second, _, _) = switchable().await;
@@ -144,9 +144,9 @@ async fn two_services_whose_checks_share_an_id_each_follow_their_own() {
 }
 
 #[tokio::test]
-async fn results_are_held_back_until_there_are_enough_in_a_row() {
+async fn status_changes_only_after_consecutive_results() {
     let agent = TestAgent::start().await;
-    let (peer, up, asked) = switchable().await;
+    let (peer, up, requests) = switchable().await;
     let url = format!("http://{}/", peer.address);
     agent
         .register(json!({
@@ -156,21 +156,21 @@ async fn results_are_held_back_until_there_are_enough_in_a_row() {
             },
         }))
         .await;
-    eventually_says(&agent, "service:web", "passing").await;
+    wait_for_check(&agent, "service:web", "passing").await;
     assert!(
-        asked.load(Ordering::Relaxed) >= 2,
+        requests.load(Ordering::Relaxed) >= 2,
         "one good result is not enough"
     );
     up.store(false, Ordering::Relaxed);
-    let before = asked.load(Ordering::Relaxed);
-    eventually_says(&agent, "service:web", "warning").await;
-    eventually_says(&agent, "service:web", "critical").await;
-    assert!(asked.load(Ordering::Relaxed) >= before + 2);
+    let before = requests.load(Ordering::Relaxed);
+    wait_for_check(&agent, "service:web", "warning").await;
+    wait_for_check(&agent, "service:web", "critical").await;
+    assert!(requests.load(Ordering::Relaxed) >= before + 2);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_critical_service_is_removed_after_the_time_that_it_says() {
+async fn critical_service_is_deregistered_after_its_timeout() {
     let agent = TestAgent::start().await;
     let (peer, up, _) = switchable().await;
     up.store(false, Ordering::Relaxed);
@@ -182,7 +182,7 @@ async fn a_critical_service_is_removed_after_the_time_that_it_says() {
             },
         }))
         .await;
-    eventually_says(&agent, "service:web", "critical").await;
+    wait_for_check(&agent, "service:web", "critical").await;
     eventually(async || {
         let services = agent.http.get::<Value>("/v1/agent/services").await;
         services.unwrap() == json!({})
@@ -192,14 +192,14 @@ async fn a_critical_service_is_removed_after_the_time_that_it_says() {
 }
 
 #[tokio::test]
-async fn programs_are_refused_unless_they_are_allowed_and_nothing_is_registered() {
+async fn script_checks_are_rejected_unless_enabled() {
     let with_script = json!({
         "Name": "web", "Check": {"Args": ["/bin/sh", "-c", "echo ran; exit 1"], "Interval": "1s"},
     });
     let text = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
     // `enable_local_script_checks` covers only the agent's own files, not the API.
     for content in ["{}", r#"{"enable_local_script_checks": true}"#] {
-        let agent = TestAgent::with(content).await;
+        let agent = TestAgent::with_config(content).await;
         let address = agent.http_address();
         let path = "/v1/agent/service/register";
         let reply = put(address, path, &with_script.to_string()).await;
@@ -213,20 +213,20 @@ async fn programs_are_refused_unless_they_are_allowed_and_nothing_is_registered(
         }
         agent.stop().await;
     }
-    let agent = TestAgent::with(r#"{"enable_script_checks": true}"#).await;
+    let agent = TestAgent::with_config(r#"{"enable_script_checks": true}"#).await;
     agent.register(with_script).await;
-    eventually_says(&agent, "service:web", "warning ran\n").await;
+    wait_for_check(&agent, "service:web", "warning ran\n").await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_alias_follows_a_service_of_its_own_node() {
+async fn alias_check_mirrors_a_local_service() {
     let agent = TestAgent::start().await;
     let ttl = json!({"Name": "db", "Check": {"TTL": "1h", "Name": "db up"}});
     agent.register(ttl).await;
     let alias = json!({"Name": "web", "Address": "127.0.0.1", "Check": {"AliasService": "db"}});
     agent.register(alias).await;
-    eventually_says(
+    wait_for_check(
         &agent,
         "service:web",
         "critical Aliased check \"db up\" failing: ",
@@ -235,12 +235,12 @@ async fn an_alias_follows_a_service_of_its_own_node() {
     agent
         .put("/v1/agent/check/pass/service:db", Value::Null)
         .await;
-    eventually_says(&agent, "service:web", "passing All checks passing.").await;
+    wait_for_check(&agent, "service:web", "passing All checks passing.").await;
     eventually(async || instances(&agent, "web.service.consul.").await == 1).await;
     agent
         .put("/v1/agent/check/warn/service:db?note=slow", Value::Null)
         .await;
-    eventually_says(
+    wait_for_check(
         &agent,
         "service:web",
         "warning Aliased check \"db up\" failing: slow",
@@ -249,7 +249,7 @@ async fn an_alias_follows_a_service_of_its_own_node() {
     agent
         .put("/v1/agent/service/deregister/db", Value::Null)
         .await;
-    eventually_says(
+    wait_for_check(
         &agent,
         "service:web",
         "critical Service db is not registered on node n1",
@@ -259,7 +259,7 @@ async fn an_alias_follows_a_service_of_its_own_node() {
 }
 
 #[tokio::test]
-async fn an_alias_of_an_unknown_node_is_critical_until_the_node_comes() {
+async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
     let agent = TestAgent::start().await;
     let alias = |id: &str, node: &str, service: &str| json!({"ID": id, "Name": id, "AliasNode": node, "AliasService": service});
     for definition in [
@@ -269,8 +269,8 @@ async fn an_alias_of_an_unknown_node_is_critical_until_the_node_comes() {
     ] {
         agent.put("/v1/agent/check/register", definition).await;
     }
-    eventually_says(&agent, "of-node", "critical Node n2 is not in the catalog").await;
-    eventually_says(&agent, "no-name", "is no name of a node").await;
+    wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
+    wait_for_check(&agent, "no-name", "is no name of a node").await;
     let node = |status: &str| {
         json!({
             "Node": "n2", "Address": "10.0.0.2",
@@ -282,10 +282,10 @@ async fn an_alias_of_an_unknown_node_is_critical_until_the_node_comes() {
         })
     };
     agent.register_in_catalog(node("passing")).await;
-    eventually_says(&agent, "of-node", "passing All checks passing.").await;
-    eventually_says(&agent, "of-service", "passing All checks passing.").await;
+    wait_for_check(&agent, "of-node", "passing All checks passing.").await;
+    wait_for_check(&agent, "of-service", "passing All checks passing.").await;
     agent.register_in_catalog(node("critical")).await;
-    eventually_says(
+    wait_for_check(
         &agent,
         "of-service",
         "critical Aliased check \"db\" failing: gone",
@@ -294,8 +294,8 @@ async fn an_alias_of_an_unknown_node_is_critical_until_the_node_comes() {
     assert!(check(&agent, "of-node").await.starts_with("passing"));
     let gone = json!({"Node": "n2"});
     agent.put("/v1/catalog/deregister", gone).await;
-    eventually_says(&agent, "of-node", "critical Node n2 is not in the catalog").await;
-    eventually_says(
+    wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
+    wait_for_check(
         &agent,
         "of-service",
         "critical Node n2 is not in the catalog",
@@ -305,7 +305,7 @@ async fn an_alias_of_an_unknown_node_is_critical_until_the_node_comes() {
 }
 
 #[tokio::test]
-async fn a_check_that_is_removed_during_its_run_leaves_its_peer_at_once() {
+async fn deregistering_a_running_check_closes_its_connection() {
     use tokio::io::AsyncReadExt as _;
     let agent = TestAgent::start().await;
     let (seen, mut events) = tokio::sync::mpsc::channel(8);

@@ -10,14 +10,14 @@ use tokio::io::AsyncReadExt as _;
 use herald_api::{self as api, Api};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_health::{Mechanism, Settings};
+use herald_health::{CheckKind, CheckSettings};
 use herald_local::{self as local, CheckDefinition, Limits, Local};
 use herald_raft as raft;
 use herald_store as store;
 use herald_types::{Meta, NodeId, Status};
 
 use crate::support::eventually;
-use crate::support::peers::{Peer, answer, nobody};
+use crate::support::peers::{Peer, closed_port, http_response};
 
 /// A node's local services and checks, without an agent.
 struct Node {
@@ -30,12 +30,12 @@ impl Node {
     async fn start(limits: Limits) -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
-        let proposer = raft::alone(writer, &metrics, &tasks).await;
-        let bounds = api::Config {
+        let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
+        let api_config = api::Config {
             datacenter: "dc1".parse().unwrap(),
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
-            wait_default: Duration::from_secs(300),
-            wait_max: Duration::from_secs(600),
+            default_query_time: Duration::from_secs(300),
+            max_query_time: Duration::from_secs(600),
             translate_wan_addrs: false,
             limits: herald_api::Limits::default(),
         };
@@ -48,7 +48,7 @@ impl Node {
             sync: local::SyncConfig::default(),
             data_dir: None,
         };
-        let api = Api::new(bounds, reader, proposer);
+        let api = Api::new(api_config, reader, proposer);
         Self {
             local: local::start(config, api, &metrics, &tasks).unwrap(),
             metrics,
@@ -57,16 +57,16 @@ impl Node {
     }
 
     /// Registers a check that runs every second.
-    async fn check(&self, id: &str, fill: impl FnOnce(&mut Settings)) {
-        let mut settings = Settings {
+    async fn register_check(&self, id: &str, fill: impl FnOnce(&mut CheckSettings)) {
+        let mut settings = CheckSettings {
             interval: Duration::from_secs(1),
             timeout: Duration::from_secs(600),
-            ..Settings::default()
+            ..CheckSettings::default()
         };
         fill(&mut settings);
         let definition = CheckDefinition {
             id: Some(id.parse().unwrap()),
-            ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
+            ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
         };
         self.local.register_check(definition).await.unwrap();
     }
@@ -77,10 +77,10 @@ impl Node {
     }
 
     /// Returns the value of a metric.
-    fn figure(&self, line: &str) -> Option<String> {
-        let text = self.metrics.text();
+    fn metric(&self, line: &str) -> Option<String> {
+        let text = self.metrics.to_openmetrics();
         let mut lines = text.lines();
-        let found = lines.find_map(|have| have.strip_prefix(line)?.strip_prefix(' '));
+        let found = lines.find_map(|candidate| candidate.strip_prefix(line)?.strip_prefix(' '));
         found.map(str::to_owned)
     }
 }
@@ -92,9 +92,9 @@ impl Drop for Node {
 }
 
 #[tokio::test]
-async fn no_more_runs_are_in_flight_than_allowed() {
+async fn concurrent_runs_are_limited() {
     let node = Node::start(Limits {
-        runs_max: 3,
+        max_runs: 3,
         ..Limits::default()
     })
     .await;
@@ -112,12 +112,12 @@ async fn no_more_runs_are_in_flight_than_allowed() {
     .await;
     for number in 0..10 {
         let url = format!("http://{}/", peer.address);
-        node.check(&format!("c{number}"), |settings| settings.http = url)
+        node.register_check(&format!("c{number}"), |settings| settings.http = url)
             .await;
     }
     eventually(async || open.load(Ordering::SeqCst) == 3).await;
     assert_eq!(
-        node.figure("herald_check_runs_in_flight").as_deref(),
+        node.metric("herald_check_runs_in_flight").as_deref(),
         Some("3")
     );
     // Each removed check frees a slot for another, but never beyond the limit.
@@ -126,28 +126,30 @@ async fn no_more_runs_are_in_flight_than_allowed() {
         node.local.deregister_check(&id).await.unwrap();
     }
     eventually(async || open.load(Ordering::SeqCst) == 0).await;
-    eventually(async || node.figure("herald_check_runs_in_flight").as_deref() == Some("0")).await;
+    eventually(async || node.metric("herald_check_runs_in_flight").as_deref() == Some("0")).await;
     assert_eq!(seen.load(Ordering::SeqCst), 3);
 }
 
 #[tokio::test]
-async fn programs_that_hang_hold_up_no_other_checks() {
+async fn hanging_scripts_do_not_block_other_checks() {
     let node = Node::start(Limits {
         enable_script_checks: true,
-        programs_max: 1,
-        runs_max: 2,
+        max_programs: 1,
+        max_runs: 2,
         ..Limits::default()
     })
     .await;
     for id in ["hangs", "waits"] {
         let args = ["/bin/sh", "-c", "sleep 1000"].map(str::to_owned);
-        node.check(id, |settings| settings.args = args.into()).await;
+        node.register_check(id, |settings| settings.args = args.into())
+            .await;
     }
-    let running = |node: &Node| node.figure("herald_check_runs_in_flight");
+    let running = |node: &Node| node.metric("herald_check_runs_in_flight");
     eventually(async || running(&node).is_some_and(|count| count != "0")).await;
-    let peer = Peer::http(None, |_| answer("200 OK", "")).await;
+    let peer = Peer::http(None, |_| http_response("200 OK", "")).await;
     let url = format!("http://{}/", peer.address);
-    node.check("web", |settings| settings.http = url).await;
+    node.register_check("web", |settings| settings.http = url)
+        .await;
     eventually(async || node.status("web") == Status::Passing).await;
     assert_eq!(node.status("waits"), Status::Critical);
     assert!(node.tasks.stop(Duration::from_secs(10)).await);
@@ -157,15 +159,17 @@ async fn programs_that_hang_hold_up_no_other_checks() {
 async fn runs_are_counted_by_type_and_result() {
     let node = Node::start(Limits::default()).await;
     let peer = Peer::start(None, |_| async {}).await;
-    let (good, bad) = (peer.address.to_string(), nobody().to_string());
-    node.check("good", |settings| settings.tcp = good).await;
-    node.check("bad", |settings| settings.tcp = bad).await;
+    let (good, bad) = (peer.address.to_string(), closed_port().to_string());
+    node.register_check("good", |settings| settings.tcp = good)
+        .await;
+    node.register_check("bad", |settings| settings.tcp = bad)
+        .await;
     for result in ["passing", "critical"] {
         let line = format!("herald_check_runs_total{{kind=\"tcp\",result=\"{result}\"}}");
-        eventually(async || node.figure(&line).is_some()).await;
+        eventually(async || node.metric(&line).is_some()).await;
         let line = format!("herald_local_checks_by_status{{status=\"{result}\"}}");
-        eventually(async || node.figure(&line).as_deref() == Some("1")).await;
+        eventually(async || node.metric(&line).as_deref() == Some("1")).await;
     }
-    let late = node.figure("herald_check_lateness_seconds_count").unwrap();
-    assert!(late.parse::<u64>().unwrap() >= 2, "{late}");
+    let start_delays = node.metric("herald_check_lateness_seconds_count").unwrap();
+    assert!(start_delays.parse::<u64>().unwrap() >= 2, "{start_delays}");
 }

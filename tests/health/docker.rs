@@ -8,21 +8,21 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 
 use herald_base::task::Tasks;
-use herald_health::{Report, RunnerConfig, Settings};
+use herald_health::{CheckResult, CheckSettings, RunnerConfig};
 use herald_testkit::Directory;
 use herald_types::Status;
 
-use super::{assert_critical, run_with, said, settings};
-use crate::support::peers::{answer, read_request};
+use super::{assert_critical, run_with, settings, summary};
+use crate::support::peers::{http_response, read_request};
 
-fn in_container(container: &str, args: &[&str]) -> Settings {
+fn in_container(container: &str, args: &[&str]) -> CheckSettings {
     settings(|settings| {
         container.clone_into(&mut settings.docker_container_id);
         settings.args = args.iter().map(ToString::to_string).collect();
     })
 }
 
-async fn run(socket: &Path, settings: Settings) -> Report {
+async fn run(socket: &Path, settings: CheckSettings) -> CheckResult {
     let config = RunnerConfig {
         docker_socket: socket.to_owned(),
         ..RunnerConfig::default()
@@ -32,13 +32,13 @@ async fn run(socket: &Path, settings: Settings) -> Report {
 
 /// A fake engine with the container `web`. Every program in it prints its first argument, writes a
 /// warning to stderr, and exits with its second argument as the code.
-struct Engine {
+struct FakeEngine {
     tasks: Tasks,
     socket: PathBuf,
     _directory: Directory,
 }
 
-impl Engine {
+impl FakeEngine {
     fn start() -> Self {
         let directory = Directory::new();
         let socket = directory.0.join("docker.sock");
@@ -47,8 +47,8 @@ impl Engine {
         tasks.spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let request = read_request(&mut stream).await;
-                let octets = reply(&request);
-                let _ = stream.write_all(&octets).await;
+                let bytes = reply(&request);
+                let _ = stream.write_all(&bytes).await;
                 let _ = stream.shutdown().await;
             }
         });
@@ -60,7 +60,7 @@ impl Engine {
     }
 }
 
-impl Drop for Engine {
+impl Drop for FakeEngine {
     fn drop(&mut self) {
         self.tasks.stopping().cancel();
     }
@@ -75,35 +75,35 @@ fn reply(request: &str) -> Vec<u8> {
         ("POST", "/containers/web/exec") => {
             let body: serde_json::Value = serde_json::from_str(body).unwrap();
             let id = format!("{}-{}", body["Cmd"][0], body["Cmd"][1]).replace('"', "");
-            answer("201 Created", &format!("{{\"Id\":\"{id}\"}}")).into()
+            http_response("201 Created", &format!("{{\"Id\":\"{id}\"}}")).into()
         }
         ("POST", path) if path.starts_with("/exec/") => {
-            let said = path.trim_start_matches("/exec/").split('-').next().unwrap();
-            let mut octets = b"HTTP/1.1 200 OK\r\n\
+            let printed = path.trim_start_matches("/exec/").split('-').next().unwrap();
+            let mut bytes = b"HTTP/1.1 200 OK\r\n\
                 Content-Type: application/vnd.docker.raw-stream\r\n\r\n"
                 .to_vec();
-            for (stream, text) in [(1, said), (2, "!")] {
+            for (stream, text) in [(1, printed), (2, "!")] {
                 let length = u8::try_from(text.len()).unwrap();
-                octets.extend([stream, 0, 0, 0, 0, 0, 0, length]);
-                octets.extend(text.as_bytes());
+                bytes.extend([stream, 0, 0, 0, 0, 0, 0, length]);
+                bytes.extend(text.as_bytes());
             }
-            octets
+            bytes
         }
         ("GET", path) => {
             let code = path.trim_end_matches("/json").rsplit('-').next().unwrap();
-            answer(
+            http_response(
                 "200 OK",
                 &format!("{{\"Running\":false,\"ExitCode\":{code}}}"),
             )
             .into()
         }
-        _ => answer("404 Not Found", r#"{"message":"No such container: db"}"#).into(),
+        _ => http_response("404 Not Found", r#"{"message":"No such container: db"}"#).into(),
     }
 }
 
 #[tokio::test]
-async fn the_exit_code_in_the_container_decides() {
-    let engine = Engine::start();
+async fn container_exit_code_determines_the_status() {
+    let engine = FakeEngine::start();
     for (code, expected) in [
         ("0", "passing up!"),
         ("1", "warning up!"),
@@ -111,7 +111,7 @@ async fn the_exit_code_in_the_container_decides() {
         ("137", "critical up!"),
     ] {
         let report = run(&engine.socket, in_container("web", &["up", code])).await;
-        assert_eq!(said(&report), expected);
+        assert_eq!(summary(&report), expected);
     }
     let missing = run(&engine.socket, in_container("db", &["up", "0"])).await;
     assert_critical(&missing, "No such container: db");
@@ -175,8 +175,8 @@ fn docker(args: &[&str]) -> Result<(), String> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    Err(format!("docker {}: {said}", args.join(" ")))
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    Err(format!("docker {}: {printed}", args.join(" ")))
 }
 
 #[tokio::test]
@@ -191,7 +191,7 @@ async fn the_real_engine_runs_programs_in_a_container() {
         ("echo hm; exit 1", "warning hm\n"),
         ("echo bad >&2; exit 3", "critical bad\n"),
     ] {
-        assert_eq!(said(&run(socket, script(text)).await), expected);
+        assert_eq!(summary(&run(socket, script(text)).await), expected);
     }
     let long = run(socket, script("busybox yes x | busybox head -c 10000")).await;
     assert_eq!(long.status, Status::Passing);
@@ -200,7 +200,7 @@ async fn the_real_engine_runs_programs_in_a_container() {
     let mut hanging = script("busybox sleep 30");
     hanging.timeout = Duration::from_millis(500);
     let report = run(socket, hanging).await;
-    assert_eq!(said(&report), "critical Timed out (500ms) running check");
+    assert_eq!(summary(&report), "critical Timed out (500ms) running check");
     let missing = run(socket, in_container("herald-no-such", &["true"])).await;
     assert_critical(&missing, "No such container");
 }

@@ -5,30 +5,30 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use herald_health::{Report, Roots, RunnerConfig, Settings};
+use herald_health::{CheckResult, CheckSettings, RunnerConfig, TrustRoots};
 use herald_types::Status;
 
-use super::{assert_critical, run, run_with, said, settings};
-use crate::support::peers::{Identity, Peer, answer, nobody, read_request, redirect};
+use super::{assert_critical, run, run_with, settings, summary};
+use crate::support::peers::{Identity, Peer, closed_port, http_response, read_request, redirect};
 
-fn http(url: String) -> Settings {
+fn http(url: String) -> CheckSettings {
     settings(|settings| settings.http = url)
 }
 
-async fn ask(peer: &Peer, path: &str) -> Report {
+async fn check_path(peer: &Peer, path: &str) -> CheckResult {
     run(http(format!("http://{}{path}", peer.address))).await
 }
 
 #[tokio::test]
-async fn the_status_of_the_answer_decides() {
+async fn response_status_determines_the_check_status() {
     let peer = Peer::http(None, |request| {
         let path = request.split(' ').nth(1).unwrap_or_default();
         match path {
-            "/gone" => answer("404 Not Found", "no such page"),
-            "/own" => answer("299 Fine By Me", ""),
-            "/busy" => answer("429 Too Many Requests", ""),
-            "/down" => answer("503 Service Unavailable", ""),
-            _ => answer("200 OK", "up"),
+            "/gone" => http_response("404 Not Found", "no such page"),
+            "/own" => http_response("299 Fine By Me", ""),
+            "/busy" => http_response("429 Too Many Requests", ""),
+            "/down" => http_response("503 Service Unavailable", ""),
+            _ => http_response("200 OK", "up"),
         }
     })
     .await;
@@ -52,17 +52,17 @@ async fn the_status_of_the_answer_decides() {
             format!("critical HTTP GET {url}/down: 503 Service Unavailable Output: "),
         ),
     ] {
-        assert_eq!(said(&ask(&peer, path).await), expected);
+        assert_eq!(summary(&check_path(&peer, path).await), expected);
     }
 }
 
 #[tokio::test]
 async fn method_headers_and_body_are_sent_as_registered() {
     let seen = Arc::new(Mutex::new(String::new()));
-    let kept = Arc::clone(&seen);
+    let recorded = Arc::clone(&seen);
     let peer = Peer::http(None, move |request| {
-        request.clone_into(&mut kept.lock().unwrap());
-        answer("200 OK", "")
+        request.clone_into(&mut recorded.lock().unwrap());
+        http_response("200 OK", "")
     })
     .await;
     let mut check = http(format!("http://{}/health?deep=1", peer.address));
@@ -87,7 +87,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
         "content-length: 4",
     ] {
         assert!(
-            request.lines().any(|have| have == line),
+            request.lines().any(|actual| actual == line),
             "{line}: {request}"
         );
     }
@@ -96,13 +96,13 @@ async fn method_headers_and_body_are_sent_as_registered() {
 
 #[tokio::test]
 async fn redirects_are_followed_on_the_same_host_and_port_only() {
-    let other = Peer::http(None, |_| answer("200 OK", "should not be asked")).await;
+    let other = Peer::http(None, |_| http_response("200 OK", "should not be asked")).await;
     let elsewhere = format!("http://{}/", other.address);
     let peer = Peer::http(None, move |request| {
         match request.split(' ').nth(1).unwrap_or_default() {
             "/first" => redirect("/second"),
             "/second" => redirect("/third?x"),
-            "/third?x" => answer("200 OK", "found"),
+            "/third?x" => http_response("200 OK", "found"),
             "/loop" => redirect("/loop"),
             "/metadata" => redirect("http://169.254.169.254/latest"),
             "/file" => redirect("file:///etc/passwd"),
@@ -110,30 +110,33 @@ async fn redirects_are_followed_on_the_same_host_and_port_only() {
         }
     })
     .await;
-    let followed = ask(&peer, "/first").await;
+    let followed = check_path(&peer, "/first").await;
     assert_eq!(
-        said(&followed),
+        summary(&followed),
         format!(
             "passing HTTP GET http://{}/first: 200 OK Output: found",
             peer.address
         )
     );
-    assert_critical(&ask(&peer, "/loop").await, "stopped after 5 redirects");
+    assert_critical(
+        &check_path(&peer, "/loop").await,
+        "stopped after 5 redirects",
+    );
     for path in ["/metadata", "/file", "/away"] {
-        let report = ask(&peer, path).await;
+        let report = check_path(&peer, path).await;
         assert_critical(&report, "is not followed");
     }
-    let mut still = http(format!("http://{}/first", peer.address));
-    still.disable_redirects = true;
-    assert_critical(&run(still).await, "302 Found");
+    let mut no_redirects = http(format!("http://{}/first", peer.address));
+    no_redirects.disable_redirects = true;
+    assert_critical(&run(no_redirects).await, "302 Found");
 }
 
 #[tokio::test]
-async fn a_connection_that_is_refused_says_so() {
-    let address = nobody();
+async fn refused_connection_is_reported() {
+    let address = closed_port();
     let report = run(http(format!("http://{address}/health"))).await;
     assert_eq!(
-        said(&report),
+        summary(&report),
         format!(
             "critical Get \"http://{address}/health\": dial tcp {address}: connect: connection refused"
         )
@@ -141,7 +144,7 @@ async fn a_connection_that_is_refused_says_so() {
 }
 
 #[tokio::test]
-async fn of_a_body_without_end_only_the_first_octets_are_read() {
+async fn endless_body_is_read_only_up_to_the_output_limit() {
     let (gone, mut is_gone) = tokio::sync::mpsc::channel(1);
     let peer = Peer::start(None, move |mut stream| {
         let gone = gone.clone();
@@ -156,7 +159,7 @@ async fn of_a_body_without_end_only_the_first_octets_are_read() {
         }
     })
     .await;
-    let report = ask(&peer, "/").await;
+    let report = check_path(&peer, "/").await;
     assert_eq!(report.status, Status::Passing);
     assert!(report.output.ends_with(&"x".repeat(4_096)));
     assert!(report.output.len() < 4_200);
@@ -165,7 +168,7 @@ async fn of_a_body_without_end_only_the_first_octets_are_read() {
 }
 
 #[tokio::test]
-async fn a_body_of_one_octet_at_a_time_takes_no_longer_than_the_time_out() {
+async fn trickling_body_is_cut_off_at_the_timeout() {
     let peer = Peer::start(None, |mut stream| async move {
         read_request(&mut stream).await;
         let mut sent = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
@@ -189,7 +192,7 @@ async fn a_body_of_one_octet_at_a_time_takes_no_longer_than_the_time_out() {
 }
 
 #[tokio::test]
-async fn a_head_that_does_not_come_or_does_not_end_is_critical() {
+async fn missing_or_endless_response_head_is_critical() {
     let silent = Peer::start(None, |mut stream| async move {
         read_request(&mut stream).await;
         // Block until the check disconnects.
@@ -209,44 +212,47 @@ async fn a_head_that_does_not_come_or_does_not_end_is_critical() {
         }
     })
     .await;
-    assert_critical(&ask(&endless, "/").await, "Get \"http://");
-    let wordy = Peer::http(None, |_| answer(&format!("500 {}", "x".repeat(30_000)), "")).await;
-    let report = ask(&wordy, "/").await;
+    assert_critical(&check_path(&endless, "/").await, "Get \"http://");
+    let long_reason = Peer::http(None, |_| {
+        http_response(&format!("500 {}", "x".repeat(30_000)), "")
+    })
+    .await;
+    let report = check_path(&long_reason, "/").await;
     assert_critical(&report, "500 xxx");
     assert!(report.output.len() < 1_000);
-    let far = Peer::http(None, |_| redirect(&format!("//{}/", "x".repeat(30_000)))).await;
-    let report = ask(&far, "/").await;
+    let long_redirect = Peer::http(None, |_| redirect(&format!("//{}/", "x".repeat(30_000)))).await;
+    let report = check_path(&long_redirect, "/").await;
     assert_critical(&report, "redirect to \"//xxx");
     assert!(report.output.len() <= 4_096);
     let garbage = Peer::http(None, |_| "SSH-2.0-x\r\n".to_owned()).await;
-    assert_critical(&ask(&garbage, "/").await, "Get \"http://");
+    assert_critical(&check_path(&garbage, "/").await, "Get \"http://");
 }
 
 mod tls {
     use super::*;
 
-    fn https(peer: &Peer) -> Settings {
+    fn https(peer: &Peer) -> CheckSettings {
         http(format!("https://{}/", peer.address))
     }
 
     #[tokio::test]
-    async fn a_certificate_that_nobody_vouches_for_is_critical_unless_any_will_do() {
+    async fn untrusted_certificate_is_critical_unless_verification_is_skipped() {
         let identity = Identity::new("web.example", b"http/1.1");
-        let peer = Peer::http(Some(&identity), |_| answer("200 OK", "secret")).await;
+        let peer = Peer::http(Some(&identity), |_| http_response("200 OK", "secret")).await;
         assert_critical(&run(https(&peer)).await, "tls: ");
-        let mut any = https(&peer);
-        any.tls_skip_verify = true;
-        let report = run(any).await;
+        let mut insecure = https(&peer);
+        insecure.tls_skip_verify = true;
+        let report = run(insecure).await;
         assert_eq!(report.status, Status::Passing, "{}", report.output);
         assert!(report.output.ends_with("200 OK Output: secret"));
     }
 
     #[tokio::test]
-    async fn a_trusted_certificate_must_have_the_name() {
+    async fn trusted_certificate_must_match_the_server_name() {
         let identity = Identity::new("web.example", b"http/1.1");
-        let peer = Peer::http(Some(&identity), |_| answer("200 OK", "")).await;
+        let peer = Peer::http(Some(&identity), |_| http_response("200 OK", "")).await;
         let trusting = || RunnerConfig {
-            roots: Roots::Given(vec![identity.certificate.clone()]),
+            roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
             ..RunnerConfig::default()
         };
         let report = run_with(trusting(), https(&peer)).await;
@@ -268,17 +274,17 @@ mod tls {
         let peer = Peer::start(None, |mut stream| async move {
             let _ = stream.read(&mut [0; 512]).await;
             let _ = stream
-                .write_all(answer("400 Bad Request", "").as_bytes())
+                .write_all(http_response("400 Bad Request", "").as_bytes())
                 .await;
         })
         .await;
-        let mut any = https(&peer);
-        any.tls_skip_verify = true;
-        assert_critical(&run(any).await, "tls: ");
+        let mut insecure = https(&peer);
+        insecure.tls_skip_verify = true;
+        assert_critical(&run(insecure).await, "tls: ");
     }
 
     #[tokio::test]
-    async fn a_handshake_that_does_not_end_is_critical() {
+    async fn stalled_handshake_is_critical() {
         let silent = Peer::start(None, |mut stream| async move {
             while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
         })

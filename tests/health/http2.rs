@@ -6,11 +6,11 @@ use hyper::body::Bytes;
 use hyper::{HeaderMap, Request, Response};
 use tokio::io::AsyncReadExt as _;
 
-use herald_health::{Roots, RunnerConfig, Settings};
+use herald_health::{CheckSettings, RunnerConfig, TrustRoots};
 use herald_types::Status;
 
-use super::{assert_critical, run, run_with, said, settings};
-use crate::support::peers::{Accepted, Identity, Peer, answer, nobody};
+use super::{assert_critical, run, run_with, settings, summary};
+use crate::support::peers::{Accepted, Identity, Peer, closed_port, http_response};
 
 /// Returns the test server's health status for a service, or a gRPC error code.
 fn status_of(service: &[u8]) -> Result<u8, &'static str> {
@@ -67,23 +67,23 @@ async fn serve_health(stream: Accepted) {
 async fn read_call(request: Request<h2::RecvStream>) -> (Vec<u8>, HeaderMap) {
     assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
     let (head, mut body) = request.into_parts();
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     while let Some(Ok(data)) = body.data().await {
-        octets.extend_from_slice(&data);
+        bytes.extend_from_slice(&data);
     }
-    (octets, head.headers)
+    (bytes, head.headers)
 }
 
-fn grpc(target: String) -> Settings {
+fn grpc(target: String) -> CheckSettings {
     settings(|settings| settings.grpc = target)
 }
 
-fn ping(target: String, tls: bool) -> Settings {
+fn ping(target: String, tls: bool) -> CheckSettings {
     settings(|settings| (settings.h2ping, settings.h2ping_use_tls) = (target, tls))
 }
 
 #[tokio::test]
-async fn a_grpc_server_tells_the_health_of_each_service() {
+async fn grpc_check_reports_the_health_of_each_service() {
     let peer = Peer::start(None, serve_health).await;
     let address = peer.address;
     for (target, expected) in [
@@ -114,23 +114,23 @@ async fn a_grpc_server_tells_the_health_of_each_service() {
             format!("critical gRPC check {address}/broken: code 13: no such thing"),
         ),
     ] {
-        assert_eq!(said(&run(grpc(target)).await), expected);
+        assert_eq!(summary(&run(grpc(target)).await), expected);
     }
 }
 
 #[tokio::test]
-async fn a_grpc_check_over_tls_wants_a_certificate_that_it_can_trust() {
+async fn grpc_check_over_tls_needs_a_trusted_certificate() {
     let identity = Identity::new("web.example", b"h2");
     let peer = Peer::start(Some(&identity), serve_health).await;
     let mut check = grpc(peer.address.to_string());
     check.grpc_use_tls = true;
     assert_critical(&run(check.clone()).await, "tls: ");
-    let mut any = check.clone();
-    any.tls_skip_verify = true;
-    assert_eq!(run(any).await.status, Status::Passing);
+    let mut insecure = check.clone();
+    insecure.tls_skip_verify = true;
+    assert_eq!(run(insecure).await.status, Status::Passing);
     check.tls_server_name = "web.example".to_owned();
     let trusting = RunnerConfig {
-        roots: Roots::Given(vec![identity.certificate.clone()]),
+        roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
         ..RunnerConfig::default()
     };
     let report = run_with(trusting, check).await;
@@ -138,20 +138,20 @@ async fn a_grpc_check_over_tls_wants_a_certificate_that_it_can_trust() {
 }
 
 #[tokio::test]
-async fn a_peer_that_speaks_no_grpc_is_critical() {
-    let http = Peer::http(None, |_| answer("200 OK", "")).await;
+async fn non_grpc_target_is_critical() {
+    let http = Peer::http(None, |_| http_response("200 OK", "")).await;
     assert_critical(&run(grpc(http.address.to_string())).await, "gRPC check");
-    let refused = run(grpc(nobody().to_string())).await;
+    let refused = run(grpc(closed_port().to_string())).await;
     assert_critical(&refused, "connection refused");
     let identity = Identity::new("web.example", b"http/1.1");
-    let old = Peer::http(Some(&identity), |_| answer("200 OK", "")).await;
+    let old = Peer::http(Some(&identity), |_| http_response("200 OK", "")).await;
     let mut check = grpc(old.address.to_string());
     (check.grpc_use_tls, check.tls_skip_verify) = (true, true);
     assert_critical(&run(check).await, "tls: ");
 }
 
 #[tokio::test]
-async fn a_grpc_server_that_hangs_takes_no_longer_than_the_time_out() {
+async fn hanging_grpc_server_times_out() {
     let peer = Peer::start(None, |mut stream| async move {
         while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
     })
@@ -168,21 +168,24 @@ async fn a_grpc_server_that_hangs_takes_no_longer_than_the_time_out() {
 async fn an_http2_server_answers_a_ping() {
     let plain = Peer::start(None, serve_health).await;
     let report = run(ping(plain.address.to_string(), false)).await;
-    assert_eq!(said(&report), "passing HTTP2 ping was successful");
+    assert_eq!(summary(&report), "passing HTTP2 ping was successful");
     let identity = Identity::new("web.example", b"h2");
     let secured = Peer::start(Some(&identity), serve_health).await;
     let check = ping(secured.address.to_string(), true);
     assert_critical(&run(check.clone()).await, "tls: ");
-    let mut any = check;
-    any.tls_skip_verify = true;
-    assert_eq!(said(&run(any).await), "passing HTTP2 ping was successful");
+    let mut insecure = check;
+    insecure.tls_skip_verify = true;
+    assert_eq!(
+        summary(&run(insecure).await),
+        "passing HTTP2 ping was successful"
+    );
 }
 
 #[tokio::test]
-async fn a_peer_that_speaks_no_http2_answers_no_ping() {
-    let http = Peer::http(None, |_| answer("400 Bad Request", "")).await;
+async fn h2ping_fails_on_a_non_http2_target() {
+    let http = Peer::http(None, |_| http_response("400 Bad Request", "")).await;
     let report = run(ping(http.address.to_string(), false)).await;
     assert_critical(&report, "HTTP2 ping failed");
-    let refused = run(ping(nobody().to_string(), true)).await;
+    let refused = run(ping(closed_port().to_string(), true)).await;
     assert_critical(&refused, "Failed to dial to");
 }

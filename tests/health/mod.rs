@@ -10,45 +10,49 @@ mod program;
 
 use std::time::Duration;
 
-use herald_health::{AliasTarget, Mechanism, Probe, Report, Runner, RunnerConfig, Settings};
+use herald_health::{
+    AliasResolver, AliasTarget, CheckKind, CheckResult, CheckRunner, CheckSettings, RunnerConfig,
+};
 use herald_types::Status;
 
 /// A stub for checks that are not aliases.
 struct NoProbe;
 
-impl Probe for NoProbe {
-    async fn look(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
+impl AliasResolver for NoProbe {
+    async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
         Err("nothing is followed here".to_owned())
     }
 }
 
 /// Returns check settings with a timeout long enough for a busy machine.
-fn settings(fill: impl FnOnce(&mut Settings)) -> Settings {
-    let mut settings = Settings {
+fn settings(fill: impl FnOnce(&mut CheckSettings)) -> CheckSettings {
+    let mut settings = CheckSettings {
         interval: Duration::from_secs(10),
         timeout: Duration::from_secs(20),
-        ..Settings::default()
+        ..CheckSettings::default()
     };
     fill(&mut settings);
     settings
 }
 
 /// Runs a check once, with at most 4,096 bytes of output.
-async fn run(settings: Settings) -> Report {
+async fn run(settings: CheckSettings) -> CheckResult {
     run_with(RunnerConfig::default(), settings).await
 }
 
-async fn run_with(config: RunnerConfig, settings: Settings) -> Report {
-    let mechanism = Mechanism::validated(settings).unwrap();
-    Runner::new(config).run(&mechanism, 4_096, &NoProbe).await
+async fn run_with(config: RunnerConfig, settings: CheckSettings) -> CheckResult {
+    let mechanism = CheckKind::from_settings(settings).unwrap();
+    CheckRunner::new(config)
+        .run(&mechanism, 4_096, &NoProbe)
+        .await
 }
 
 /// Formats a report as `status output`.
-fn said(report: &Report) -> String {
+fn summary(report: &CheckResult) -> String {
     format!("{} {}", report.status, report.output)
 }
 
-fn assert_critical(report: &Report, part: &str) {
-    assert_eq!(report.status, Status::Critical, "{}", said(report));
-    assert!(report.output.contains(part), "{}", said(report));
+fn assert_critical(report: &CheckResult, part: &str) {
+    assert_eq!(report.status, Status::Critical, "{}", summary(report));
+    assert!(report.output.contains(part), "{}", summary(report));
 }

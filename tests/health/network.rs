@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
-use herald_health::Settings;
+use herald_health::CheckSettings;
 use herald_types::Status;
 
-use super::{assert_critical, run, said, settings};
-use crate::support::peers::{Peer, nobody};
+use super::{assert_critical, run, settings, summary};
+use crate::support::peers::{Peer, closed_port};
 
-fn tcp(target: String) -> Settings {
+fn tcp(target: String) -> CheckSettings {
     settings(|settings| settings.tcp = target)
 }
 
-fn udp(target: String) -> Settings {
+fn udp(target: String) -> CheckSettings {
     settings(|settings| settings.udp = target)
 }
 
@@ -23,22 +23,22 @@ async fn a_tcp_peer_that_accepts_is_passing() {
     let peer = Peer::start(None, |_| async {}).await;
     let address = peer.address;
     assert_eq!(
-        said(&run(tcp(address.to_string())).await),
+        summary(&run(tcp(address.to_string())).await),
         format!("passing TCP connect {address}: Success")
     );
     let port = address.port();
     let by_name = run(tcp(format!("localhost:{port}"))).await;
     assert_eq!(
-        said(&by_name),
+        summary(&by_name),
         format!("passing TCP connect localhost:{port}: Success")
     );
 }
 
 #[tokio::test]
-async fn a_tcp_peer_that_is_not_there_is_critical() {
-    let address = nobody();
+async fn unreachable_tcp_target_is_critical() {
+    let address = closed_port();
     assert_eq!(
-        said(&run(tcp(address.to_string())).await),
+        summary(&run(tcp(address.to_string())).await),
         format!("critical dial tcp {address}: connect: connection refused")
     );
     assert_critical(&run(tcp("127.0.0.1".to_owned())).await, "missing port");
@@ -47,7 +47,7 @@ async fn a_tcp_peer_that_is_not_there_is_critical() {
 }
 
 #[tokio::test]
-async fn a_tcp_peer_that_never_answers_takes_no_longer_than_the_time_out() {
+async fn unresponsive_tcp_target_times_out() {
     // Fill the accept backlog, so that further connections are neither accepted nor refused.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -64,22 +64,22 @@ async fn a_tcp_peer_that_never_answers_takes_no_longer_than_the_time_out() {
     let mut check = tcp(address.to_string());
     check.timeout = Duration::from_millis(300);
     assert_eq!(
-        said(&run(check).await),
+        summary(&run(check).await),
         format!("critical dial tcp {address}: i/o timeout")
     );
 }
 
 #[tokio::test]
-async fn only_a_refusal_fails_a_udp_check() {
+async fn udp_check_fails_only_on_connection_refused() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
     let report = run(udp(address.to_string())).await;
     assert_eq!(
-        said(&report),
+        summary(&report),
         format!("passing UDP connect {address}: Success")
     );
-    let mut octets = [0; 16];
-    let (length, from) = silent.recv_from(&mut octets).await.unwrap();
+    let mut bytes = [0; 16];
+    let (length, from) = silent.recv_from(&mut bytes).await.unwrap();
     assert_eq!(length, 0, "the datagram is empty");
     assert!(from.ip().is_loopback());
     drop(silent);

@@ -6,42 +6,42 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use herald_health::Settings;
+use herald_health::CheckSettings;
 use herald_testkit::Directory;
 use herald_types::Status;
 
-use super::{assert_critical, run, said, settings};
-use crate::cli::agent::Running;
+use super::{assert_critical, run, settings, summary};
+use crate::cli::agent::AgentProcess;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
-fn program(args: &[&str]) -> Settings {
+fn program(args: &[&str]) -> CheckSettings {
     settings(|settings| settings.args = args.iter().map(ToString::to_string).collect())
 }
 
-fn shell(script: &str) -> Settings {
+fn shell(script: &str) -> CheckSettings {
     program(&["/bin/sh", "-c", script])
 }
 
 /// Waits until a script has written `count` process IDs to a file, one per line, and returns them.
-async fn written(file: &Path, count: usize) -> Vec<String> {
+async fn wait_for_pids(file: &Path, count: usize) -> Vec<String> {
     let read = || std::fs::read_to_string(file).unwrap_or_default();
     eventually(async || read().lines().count() >= count).await;
     read().lines().map(str::to_owned).collect()
 }
 
 /// Returns whether a process is running. A zombie does not count.
-fn runs(id: &str) -> bool {
+fn is_running(id: &str) -> bool {
     let status = std::fs::read_to_string(PathBuf::from("/proc").join(id).join("stat"));
     status.is_ok_and(|text| !text.contains(") Z "))
 }
 
-async fn have_ended(ids: &[String]) {
-    eventually(async || !ids.iter().any(|id| runs(id))).await;
+async fn wait_for_exit(ids: &[String]) {
+    eventually(async || !ids.iter().any(|id| is_running(id))).await;
 }
 
 #[tokio::test]
-async fn the_exit_code_decides_and_the_output_is_shown_as_written() {
+async fn exit_code_determines_the_status_and_output_is_verbatim() {
     for (script, expected) in [
         ("echo fine", "passing fine\n"),
         ("echo hm; exit 1", "warning hm\n"),
@@ -49,7 +49,7 @@ async fn the_exit_code_decides_and_the_output_is_shown_as_written() {
         ("exit 255", "critical "),
         ("kill -9 $$", "critical ended by signal 9"),
     ] {
-        assert_eq!(said(&run(shell(script)).await), expected, "{script}");
+        assert_eq!(summary(&run(shell(script)).await), expected, "{script}");
     }
 }
 
@@ -57,7 +57,7 @@ async fn the_exit_code_decides_and_the_output_is_shown_as_written() {
 async fn a_program_that_is_missing_is_critical() {
     let report = run(program(&["/no/such/program"])).await;
     assert_eq!(
-        said(&report),
+        summary(&report),
         "critical fork/exec /no/such/program: no such file or directory"
     );
     let report = run(program(&["no-such-program-anywhere"])).await;
@@ -67,7 +67,7 @@ async fn a_program_that_is_missing_is_critical() {
 }
 
 #[tokio::test]
-async fn of_a_long_output_the_end_is_kept() {
+async fn long_output_is_truncated_to_its_tail() {
     let report = run(shell("yes x | head -c 100000; echo end; exit 1")).await;
     assert_eq!(report.status, Status::Warning);
     let head = "Captured 4096 of 100004 bytes\n...\n";
@@ -77,7 +77,7 @@ async fn of_a_long_output_the_end_is_kept() {
 }
 
 #[tokio::test]
-async fn programs_do_not_get_the_tokens_and_sockets_of_their_agent() {
+async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
     let withheld = [
         "CONSUL_HTTP_AUTH",
         "CONSUL_HTTP_TOKEN",
@@ -93,7 +93,7 @@ async fn programs_do_not_get_the_tokens_and_sockets_of_their_agent() {
     let mut variables: Vec<_> = withheld.iter().map(|name| (*name, "1")).collect();
     variables.push(("CONSUL_HTTP_ADDR", "here"));
     let flags = ["-dev", "-enable-script-checks"];
-    let agent = Running::start_where(crate::cli::program(), &flags, &variables).await;
+    let agent = AgentProcess::start_with_env(crate::cli::program(), &flags, &variables).await;
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
     let check = json!({"Name": "env", "Args": ["env"], "Interval": "1h"}).to_string();
     let reply = put(http, "/v1/agent/check/register", &check).await;
@@ -117,7 +117,7 @@ async fn programs_do_not_get_the_tokens_and_sockets_of_their_agent() {
 }
 
 #[tokio::test]
-async fn a_program_that_hangs_is_ended_with_all_that_it_started() {
+async fn hanging_script_is_killed_with_its_children() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
     let script = format!(
@@ -126,52 +126,55 @@ async fn a_program_that_hangs_is_ended_with_all_that_it_started() {
     );
     let mut check = shell(&script);
     check.timeout = Duration::from_millis(1_500);
-    let (report, ids) = tokio::join!(run(check), written(&file, 3));
-    assert_eq!(said(&report), "critical Timed out (1.5s) running check");
-    have_ended(&ids).await;
+    let (report, ids) = tokio::join!(run(check), wait_for_pids(&file, 3));
+    assert_eq!(summary(&report), "critical Timed out (1.5s) running check");
+    wait_for_exit(&ids).await;
 }
 
 #[tokio::test]
-async fn a_program_that_writes_without_end_is_ended_in_time() {
+async fn script_with_endless_output_is_killed_at_the_timeout() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
     let mut check = shell(&format!("echo $$ >{}; exec yes", file.display()));
     check.timeout = Duration::from_secs(1);
     let report = run(check).await;
-    assert_eq!(said(&report), "critical Timed out (1s) running check");
-    let ids = written(&file, 1).await;
-    have_ended(&ids).await;
+    assert_eq!(summary(&report), "critical Timed out (1s) running check");
+    let ids = wait_for_pids(&file, 1).await;
+    wait_for_exit(&ids).await;
 }
 
 #[tokio::test]
-async fn what_a_program_leaves_behind_is_not_waited_for() {
+async fn background_children_are_not_waited_for() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
     let script = format!("sleep 1000 & echo $! >{}; echo started", file.display());
     let limit = Duration::from_secs(15);
     let report = tokio::time::timeout(limit, run(shell(&script))).await;
-    assert_eq!(said(&report.unwrap()), "passing started\n");
-    for id in written(&file, 1).await {
-        assert!(runs(&id), "a script's background process is left running");
+    assert_eq!(summary(&report.unwrap()), "passing started\n");
+    for id in wait_for_pids(&file, 1).await {
+        assert!(
+            is_running(&id),
+            "a script's background process is left running"
+        );
         let id = nix::unistd::Pid::from_raw(id.parse().unwrap());
         nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL).unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_run_that_is_given_up_ends_its_program() {
+async fn cancelled_run_kills_its_script() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
     let check = shell(&format!("echo $$ >{}; sleep 1000; true", file.display()));
     let ids = tokio::select! {
-        ids = written(&file, 1) => ids,
+        ids = wait_for_pids(&file, 1) => ids,
         report = run(check) => panic!("ended by itself: {report:?}"),
     };
-    have_ended(&ids).await;
+    wait_for_exit(&ids).await;
 }
 
 #[tokio::test]
-async fn a_service_that_the_system_does_not_run_is_critical() {
+async fn unknown_os_service_is_critical() {
     // The output names the service even if there is no service manager.
     let name = "herald-no-such-service";
     let report = run(settings(|settings| settings.os_service = name.to_owned())).await;

@@ -7,7 +7,7 @@ use crate::support::http::request;
 use crate::support::node::Node;
 
 /// Asserts that a PUT fails with this status and exact message, and changes nothing.
-async fn refuses(node: &Node, path: &str, body: &str, status: u16, text: &str) {
+async fn assert_rejected(node: &Node, path: &str, body: &str, status: u16, text: &str) {
     let state = async || {
         let services = node.get("/v1/agent/services").await.text();
         let checks = node.get("/v1/agent/checks").await.text();
@@ -30,14 +30,14 @@ mod services {
     use super::*;
 
     #[tokio::test]
-    async fn a_registration_is_in_agent_catalog_and_dns_once_it_is_acknowledged() {
+    async fn acknowledged_registration_is_visible_in_agent_catalog_and_dns() {
         let node = Node::start().await;
         node.register(json!({
             "Name": "web", "ID": "w1", "Tags": ["a"], "Port": 80, "Meta": {"k": "v"},
             "Address": "10.0.0.1", "Check": {"TTL": "60s", "Status": "passing"},
         }))
         .await;
-        assert_eq!(node.answered("web"), 1);
+        assert_eq!(node.eligible_count("web"), 1);
         let weights = json!({"Passing": 1, "Warning": 1});
         let tagged = json!({"Address": "10.0.0.1", "Port": 80});
         assert_eq!(
@@ -65,7 +65,7 @@ mod services {
     }
 
     #[tokio::test]
-    async fn the_node_has_its_own_entry_and_the_servers_service_is_not_listed_here() {
+    async fn node_is_in_catalog_and_consul_service_is_not_a_local_service() {
         let node = Node::start().await;
         let entry = &node.get("/v1/catalog/node/n1").await.json();
         assert_eq!(
@@ -79,7 +79,7 @@ mod services {
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
         let text =
             r#"service id "consul" is kept by the servers themselves and cannot be registered"#;
-        refuses(
+        assert_rejected(
             &node,
             "/v1/agent/service/register",
             r#"{"Name":"consul"}"#,
@@ -90,7 +90,7 @@ mod services {
     }
 
     #[tokio::test]
-    async fn without_an_address_nothing_is_tagged_and_the_field_is_missing() {
+    async fn service_without_address_omits_tagged_addresses() {
         let node = Node::start().await;
         node.register(json!({"name": "db", "tags": null})).await;
         assert_eq!(
@@ -103,7 +103,7 @@ mod services {
     }
 
     #[tokio::test]
-    async fn registering_again_keeps_checks_unless_told_to_replace_them() {
+    async fn reregistration_keeps_checks_unless_replace_is_requested() {
         let node = Node::start().await;
         let body = |check: &str| json!({"Name": "web", "Check": {"CheckID": check, "TTL": "60s", "Status": "passing"}});
         let path = "/v1/agent/service/register?replace-existing-checks";
@@ -115,33 +115,33 @@ mod services {
             local
         };
         node.register(body("a")).await;
-        node.does(&format!("{path}=false"), &body("b").to_string())
+        node.put_ok(&format!("{path}=false"), &body("b").to_string())
             .await;
-        node.does(&format!("{path}=junk"), &body("c").to_string())
+        node.put_ok(&format!("{path}=junk"), &body("c").to_string())
             .await;
         assert_eq!(ids().await, ["a", "b", "c"]);
-        node.does(path, &body("b").to_string()).await;
+        node.put_ok(path, &body("b").to_string()).await;
         assert_eq!(ids().await, ["b"]);
-        node.does(&format!("{path}=true"), &body("d").to_string())
+        node.put_ok(&format!("{path}=true"), &body("d").to_string())
             .await;
         assert_eq!(ids().await, ["d"]);
     }
 
     #[tokio::test]
-    async fn a_deregistered_service_is_gone_with_its_checks() {
+    async fn deregistration_removes_service_and_its_checks() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "ID": "scope/web 1", "Check": {"TTL": "60s", "Status": "passing"}}))
             .await;
-        node.does("/v1/agent/service/deregister/scope%2Fweb%201", "")
+        node.put_ok("/v1/agent/service/deregister/scope%2Fweb%201", "")
             .await;
-        assert_eq!(node.answered("web"), 0);
+        assert_eq!(node.eligible_count("web"), 0);
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
         assert_eq!(node.get("/v1/health/service/web").await.text(), "[]");
         let path = "/v1/agent/service/deregister/scope/web%201";
         let text = r#"Unknown service ID "scope/web 1". Ensure that the service ID is passed, not the service name."#;
-        refuses(&node, path, "", 404, text).await;
+        assert_rejected(&node, path, "", 404, text).await;
         let path = "/v1/agent/service/deregister/";
-        refuses(&node, path, "", 400, "ServiceID missing").await;
+        assert_rejected(&node, path, "", 400, "ServiceID missing").await;
     }
 
     #[tokio::test]
@@ -174,12 +174,12 @@ mod services {
             ),
         ] {
             let body = body.to_string();
-            refuses(&node, "/v1/agent/service/register", &body, status, text).await;
+            assert_rejected(&node, "/v1/agent/service/register", &body, status, text).await;
         }
     }
 
     #[tokio::test]
-    async fn one_service_is_shown_with_its_hash_and_waits_for_another() {
+    async fn service_lookup_returns_content_hash_and_blocks_on_it() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "ID": "a/b", "Port": 80}))
             .await;
@@ -213,90 +213,91 @@ mod services {
 mod checks {
     use super::*;
 
-    async fn shown(node: &Node, id: &str) -> (String, String) {
+    async fn status_and_output(node: &Node, id: &str) -> (String, String) {
         let checks = node.get("/v1/agent/checks").await.json();
         let field = |name: &str| checks[id][name].as_str().unwrap().to_owned();
         (field("Status"), field("Output"))
     }
 
     #[tokio::test]
-    async fn reports_change_what_is_answered_at_once() {
+    async fn ttl_updates_affect_dns_immediately() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
             .await;
-        assert_eq!(node.answered("web"), 0);
+        assert_eq!(node.eligible_count("web"), 0);
         for (path, status, answered) in [
             ("pass/service:web?note=up", "passing", 1),
             ("fail/service:web?note=up", "critical", 0),
             ("warn/service:web?note=up", "warning", 1),
         ] {
-            node.does(&format!("/v1/agent/check/{path}"), "").await;
-            assert_eq!(node.answered("web"), answered, "{path}");
+            node.put_ok(&format!("/v1/agent/check/{path}"), "").await;
+            assert_eq!(node.eligible_count("web"), answered, "{path}");
             let expected = (status.to_owned(), "up".to_owned());
-            assert_eq!(shown(&node, "service:web").await, expected);
+            assert_eq!(status_and_output(&node, "service:web").await, expected);
             let health = node.get("/v1/health/checks/web").await.json();
             assert_eq!(health[0]["Status"], status);
         }
         let body = json!({"status": "critical", "output": "x".repeat(6000)}).to_string();
-        node.does("/v1/agent/check/update/service:web", &body).await;
+        node.put_ok("/v1/agent/check/update/service:web", &body)
+            .await;
         let capped = format!("{} ... (captured 4096 of 6000 bytes)", "x".repeat(4096));
         assert_eq!(
-            shown(&node, "service:web").await,
+            status_and_output(&node, "service:web").await,
             ("critical".to_owned(), capped)
         );
-        assert_eq!(node.answered("web"), 0);
+        assert_eq!(node.eligible_count("web"), 0);
     }
 
     #[tokio::test]
-    async fn a_missed_time_to_live_leaves_the_answer_and_then_the_agent() {
+    async fn expired_ttl_removes_service_from_dns_then_deregisters_it() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {
             "TTL": "100ms", "Status": "passing", "DeregisterCriticalServiceAfter": "300ms",
         }}))
         .await;
-        node.does("/v1/agent/check/pass/service:web?note=hi", "")
+        node.put_ok("/v1/agent/check/pass/service:web?note=hi", "")
             .await;
-        eventually(async || node.answered("web") == 0).await;
+        eventually(async || node.eligible_count("web") == 0).await;
         let text = "TTL expired (last output before timeout follows): hi";
         let expected = ("critical".to_owned(), text.to_owned());
-        assert_eq!(shown(&node, "service:web").await, expected);
+        assert_eq!(status_and_output(&node, "service:web").await, expected);
         eventually(async || node.get("/v1/agent/services").await.text() == "{}").await;
         eventually(async || node.get("/v1/catalog/service/web").await.text() == "[]").await;
     }
 
     #[tokio::test]
-    async fn checks_of_other_types_keep_the_status_they_were_registered_with() {
+    async fn non_ttl_checks_keep_their_initial_status() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Checks": [
             {"HTTP": "http://127.0.0.1:1/", "Interval": "1000h", "Status": "passing"},
             {"TCP": "127.0.0.1:1", "Interval": "1000h", "Status": "warning"},
         ]}))
         .await;
-        assert_eq!(shown(&node, "service:web:1").await.0, "passing");
-        assert_eq!(shown(&node, "service:web:2").await.0, "warning");
+        assert_eq!(status_and_output(&node, "service:web:1").await.0, "passing");
+        assert_eq!(status_and_output(&node, "service:web:2").await.0, "warning");
         let checks = node.get("/v1/agent/checks").await.json();
         assert_eq!(checks["service:web:1"]["Type"], "http");
-        assert_eq!(node.answered("web"), 1);
+        assert_eq!(node.eligible_count("web"), 1);
     }
 
     #[tokio::test]
-    async fn checks_come_and_go_by_themselves() {
+    async fn checks_can_be_registered_and_deregistered_separately() {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
         let body =
             json!({"name": "load", "id": "c/1", "ttl": "60s", "service_id": "web", "notes": "n"});
-        node.does("/v1/agent/check/register", &body.to_string())
+        node.put_ok("/v1/agent/check/register", &body.to_string())
             .await;
-        assert_eq!(node.answered("web"), 0);
-        node.does("/v1/agent/check/pass/c%2F1", "").await;
-        assert_eq!(node.answered("web"), 1);
-        node.does("/v1/agent/check/deregister/c/1", "").await;
+        assert_eq!(node.eligible_count("web"), 0);
+        node.put_ok("/v1/agent/check/pass/c%2F1", "").await;
+        assert_eq!(node.eligible_count("web"), 1);
+        node.put_ok("/v1/agent/check/deregister/c/1", "").await;
         assert_eq!(node.get("/v1/health/checks/web").await.text(), "[]");
         let path = "/v1/agent/check/deregister/c/1";
         let text =
             r#"Unknown check ID "c/1". Ensure that the check ID is passed, not the check name."#;
-        refuses(&node, path, "", 404, text).await;
-        refuses(
+        assert_rejected(&node, path, "", 404, text).await;
+        assert_rejected(
             &node,
             "/v1/agent/check/deregister/",
             "",
@@ -306,23 +307,23 @@ mod checks {
         .await;
         let body = r#"{"Name":"a","TTL":"1s","ServiceID":"nope"}"#;
         let text = r#"ServiceID "nope" does not exist"#;
-        refuses(&node, "/v1/agent/check/register", body, 400, text).await;
+        assert_rejected(&node, "/v1/agent/check/register", body, 400, text).await;
     }
 
     /// Spring Cloud Consul registers again on 404 and 500 only.
     #[tokio::test]
-    async fn a_report_for_an_unknown_check_is_404_and_for_another_type_500() {
+    async fn ttl_update_returns_404_for_unknown_check_and_500_for_non_ttl_check() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1000h"}}))
             .await;
         let text =
             r#"Unknown check ID "nope". Ensure that the check ID is passed, not the check name."#;
-        refuses(&node, "/v1/agent/check/pass/nope", "", 404, text).await;
+        assert_rejected(&node, "/v1/agent/check/pass/nope", "", 404, text).await;
         let text = r#"CheckID "service:web" does not have associated TTL"#;
-        refuses(&node, "/v1/agent/check/pass/service:web", "", 500, text).await;
+        assert_rejected(&node, "/v1/agent/check/pass/service:web", "", 500, text).await;
         let path = "/v1/agent/check/update/service:web";
         let text = "Invalid check status: 'bogus'";
-        refuses(&node, path, r#"{"Status":"bogus"}"#, 400, text).await;
+        assert_rejected(&node, path, r#"{"Status":"bogus"}"#, 400, text).await;
     }
 }
 
@@ -330,41 +331,47 @@ mod maintenance {
     use super::*;
 
     #[tokio::test]
-    async fn a_service_in_maintenance_is_not_answered() {
+    async fn service_in_maintenance_is_excluded_from_dns() {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
         let path = "/v1/agent/service/maintenance/web";
-        node.does(&format!("{path}?enable=true&reason=deploy"), "")
+        node.put_ok(&format!("{path}?enable=true&reason=deploy"), "")
             .await;
-        assert_eq!(node.answered("web"), 0);
+        assert_eq!(node.eligible_count("web"), 0);
         let checks = node.get("/v1/health/checks/web").await.json();
         assert_eq!(checks[0]["Name"], "Service Maintenance Mode");
         assert_eq!(checks[0]["Notes"], "deploy");
         assert_eq!(checks[0]["Type"], "maintenance");
-        node.does(&format!("{path}?enable=false"), "").await;
-        assert_eq!(node.answered("web"), 1);
-        refuses(&node, path, "", 400, "Missing value for enable").await;
+        node.put_ok(&format!("{path}?enable=false"), "").await;
+        assert_eq!(node.eligible_count("web"), 1);
+        assert_rejected(&node, path, "", 400, "Missing value for enable").await;
         let text = r#"Invalid value for enable: "q""#;
-        refuses(&node, &format!("{path}?enable=q"), "", 400, text).await;
+        assert_rejected(&node, &format!("{path}?enable=q"), "", 400, text).await;
         let path = "/v1/agent/service/maintenance/nope?enable=true";
         let text = r#"No service registered with ID "nope""#;
-        refuses(&node, path, "", 404, text).await;
+        assert_rejected(&node, path, "", 404, text).await;
         let path = "/v1/agent/service/maintenance/?enable=true";
-        refuses(&node, path, "", 400, "Missing service ID").await;
+        assert_rejected(&node, path, "", 400, "Missing service ID").await;
     }
 
     #[tokio::test]
-    async fn a_node_in_maintenance_answers_nothing_not_even_the_servers_service() {
+    async fn node_maintenance_excludes_all_services_including_consul() {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
-        node.does("/v1/agent/maintenance?enable=true", "").await;
-        assert_eq!((node.answered("web"), node.answered("consul")), (0, 0));
+        node.put_ok("/v1/agent/maintenance?enable=true", "").await;
+        assert_eq!(
+            (node.eligible_count("web"), node.eligible_count("consul")),
+            (0, 0)
+        );
         let checks = node.get("/v1/health/node/n1").await.json();
         assert_eq!(checks[0]["CheckID"], "_node_maintenance");
         let notes = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.";
         assert_eq!(checks[0]["Notes"], notes);
-        node.does("/v1/agent/maintenance?enable=false", "").await;
-        assert_eq!((node.answered("web"), node.answered("consul")), (1, 1));
+        node.put_ok("/v1/agent/maintenance?enable=false", "").await;
+        assert_eq!(
+            (node.eligible_count("web"), node.eligible_count("consul")),
+            (1, 1)
+        );
     }
 }
 
@@ -372,7 +379,7 @@ mod health {
     use super::*;
 
     #[tokio::test]
-    async fn the_status_of_the_answer_carries_the_health() {
+    async fn http_status_reflects_service_health() {
         let node = Node::start().await;
         for id in ["w1", "w2"] {
             let check = json!({"TTL": "60s", "Status": "passing"});
@@ -384,7 +391,7 @@ mod health {
             ("warn", 429, "warning"),
             ("fail", 503, "critical"),
         ] {
-            node.does(&format!("/v1/agent/check/{report}/service:w1"), "")
+            node.put_ok(&format!("/v1/agent/check/{report}/service:w1"), "")
                 .await;
             let by_id = node.get("/v1/agent/health/service/id/w1").await;
             assert_eq!(by_id.status, status);
@@ -397,7 +404,7 @@ mod health {
             assert_eq!((text.status, &*text.text()), (status, word));
             assert_eq!(text.header("Content-Type"), Some("text/plain"));
         }
-        node.does("/v1/agent/service/maintenance/w1?enable=true", "")
+        node.put_ok("/v1/agent/service/maintenance/w1?enable=true", "")
             .await;
         let reply = node.get("/v1/agent/health/service/id/w1").await;
         assert_eq!(reply.status, 503);
@@ -443,7 +450,7 @@ mod health {
     }
 }
 
-mod itself {
+mod agent_info {
     use super::*;
 
     #[tokio::test]
@@ -498,7 +505,7 @@ mod itself {
     }
 
     #[tokio::test]
-    async fn who_cannot_leave_says_why() {
+    async fn failed_leave_reports_the_reason() {
         let node = Node::start().await;
         let reply = node.put("/v1/agent/leave", "").await;
         let text = "this node is in no pool";
@@ -506,7 +513,7 @@ mod itself {
     }
 
     #[tokio::test]
-    async fn what_is_wrong_with_a_request_about_keys_is_said_before_anybody_is_asked() {
+    async fn invalid_keyring_request_is_rejected_before_querying_members() {
         let node = Node::start().await;
         let path = "/v1/operator/keyring";
         let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
@@ -535,7 +542,7 @@ mod itself {
     }
 
     #[tokio::test]
-    async fn paths_have_their_methods() {
+    async fn wrong_method_returns_405_with_allow_header() {
         let node = Node::start().await;
         let reply = node.get("/v1/agent/service/register").await;
         assert_eq!(

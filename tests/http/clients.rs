@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 
 use crate::support::http::{Connection, get, put, request};
-use crate::support::parts::Parts;
+use crate::support::in_process::InProcessApi;
 
 async fn register(address: SocketAddr, node: &str, id: &str, tags: &[&str]) {
     let service = json!({"ID": id, "Service": id.split('-').next(), "Tags": tags});
@@ -44,9 +44,9 @@ mod unread_bodies {
     ];
 
     #[tokio::test]
-    async fn the_next_request_on_the_connection_is_answered_whatever_body_was_left_unread() {
-        let parts = Parts::start().await;
-        let mut kept = Connection::open(parts.address).await;
+    async fn connection_is_reusable_after_an_unread_body() {
+        let api = InProcessApi::start().await;
+        let mut connection = Connection::open(api.address).await;
         for (target, fields, status) in REQUESTS {
             let chunked = format!(
                 "{target} HTTP/1.1\r\nHost: localhost\r\n{fields}Transfer-Encoding: chunked\r\n\r\n\
@@ -58,30 +58,42 @@ mod unread_bodies {
                 chunked,
             ] {
                 // Pipeline the next request in the same segment.
-                kept.send((request.clone() + NEXT).as_bytes()).await;
-                let reply = kept.reply().await.expect(target);
+                connection.send((request.clone() + NEXT).as_bytes()).await;
+                let reply = connection.reply().await.expect(target);
                 assert_eq!(reply.status, status, "{target}");
                 assert_eq!(reply.header("Connection"), None, "{target}");
-                assert_eq!(kept.reply().await.expect(target).status, 200, "{target}");
+                assert_eq!(
+                    connection.reply().await.expect(target).status,
+                    200,
+                    "{target}"
+                );
                 // Send the body separately from the header.
                 let (head, body) = request.split_once("\r\n\r\n").unwrap();
-                kept.send(format!("{head}\r\n\r\n").as_bytes()).await;
-                kept.send((body.to_owned() + NEXT).as_bytes()).await;
-                assert_eq!(kept.reply().await.expect(target).status, status, "{target}");
-                assert_eq!(kept.reply().await.expect(target).status, 200, "{target}");
+                connection.send(format!("{head}\r\n\r\n").as_bytes()).await;
+                connection.send((body.to_owned() + NEXT).as_bytes()).await;
+                assert_eq!(
+                    connection.reply().await.expect(target).status,
+                    status,
+                    "{target}"
+                );
+                assert_eq!(
+                    connection.reply().await.expect(target).status,
+                    200,
+                    "{target}"
+                );
             }
         }
     }
 
     #[tokio::test]
-    async fn a_connection_whose_body_is_too_long_or_too_slow_to_be_skipped_says_that_it_closes() {
-        let parts = Parts::start().await;
+    async fn long_or_slow_unread_body_closes_the_connection() {
+        let api = InProcessApi::start().await;
         for request in [
             with_length("PUT /v1/nope", "", &"x".repeat(70_000)),
             // The rest of this body never arrives.
             "PUT /v1/nope HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{}".to_owned(),
         ] {
-            let mut connection = Connection::open(parts.address).await;
+            let mut connection = Connection::open(api.address).await;
             connection.send(request.as_bytes()).await;
             let reply = connection.reply().await.unwrap();
             assert_eq!(
@@ -93,12 +105,12 @@ mod unread_bodies {
     }
 }
 
-mod what_is_not_there {
+mod unsupported {
     use super::*;
 
     #[tokio::test]
-    async fn a_missing_feature_is_501_with_a_sentence_and_never_a_missing_key() {
-        let parts = Parts::start().await;
+    async fn unsupported_feature_is_501_with_a_message() {
+        let api = InProcessApi::start().await;
         for (method, path, text) in [
             (
                 "PUT",
@@ -111,7 +123,7 @@ mod what_is_not_there {
                 "herald has no service mesh",
             ),
         ] {
-            let reply = request(parts.address, method, path, &[], "").await;
+            let reply = request(api.address, method, path, &[], "").await;
             assert_eq!((reply.status, &*reply.text()), (501, text), "{path}");
             let media_type = reply.header("Content-Type");
             assert_eq!(media_type, Some("text/plain; charset=utf-8"), "{path}");
@@ -119,14 +131,14 @@ mod what_is_not_there {
     }
 
     #[tokio::test]
-    async fn access_control_answers_as_where_it_is_off() {
-        let parts = Parts::start().await;
+    async fn acl_endpoints_respond_as_if_acls_are_disabled() {
+        let api = InProcessApi::start().await;
         for path in [
             "/v1/acl/tokens",
             "/v1/acl/token/self",
             "/v1/agent/token/agent",
         ] {
-            let reply = get(parts.address, path).await;
+            let reply = get(api.address, path).await;
             assert_eq!(
                 (reply.status, &*reply.text()),
                 (401, "ACL support disabled")
@@ -135,8 +147,8 @@ mod what_is_not_there {
     }
 
     #[tokio::test]
-    async fn an_unknown_path_is_404_with_a_sentence() {
-        let parts = Parts::start().await;
+    async fn unknown_path_is_404_with_a_message() {
+        let api = InProcessApi::start().await;
         for (path, part) in [
             ("/v1/nope", "not a recognized HTTP API endpoint"),
             ("/v1/kvx", "not a recognized HTTP API endpoint"),
@@ -145,14 +157,14 @@ mod what_is_not_there {
             ("/v1/health/bogus/x", "not a recognized HTTP API endpoint"),
             ("/catalog/nodes", "start with /v1/"),
         ] {
-            let reply = get(parts.address, path).await;
+            let reply = get(api.address, path).await;
             assert_eq!(reply.status, 404, "{path}");
             assert!(reply.text().contains(part), "{path}: {}", reply.text());
         }
     }
 }
 
-mod other_places {
+mod other_scopes {
     use super::*;
 
     const READS: [&str; 9] = [
@@ -168,9 +180,9 @@ mod other_places {
     ];
 
     #[tokio::test]
-    async fn another_place_never_has_the_instances_of_this_one() {
-        let parts = Parts::start().await;
-        register(parts.address, "a", "web-1", &["t"]).await;
+    async fn other_datacenters_partitions_and_peers_never_return_local_instances() {
+        let api = InProcessApi::start().await;
+        register(api.address, "a", "web-1", &["t"]).await;
         for path in READS {
             for (query, text) in [
                 ("datacenter=dc2", "No path to datacenter"),
@@ -184,11 +196,11 @@ mod other_places {
                     "Namespaces are a Consul Enterprise feature",
                 ),
             ] {
-                let reply = get(parts.address, &format!("{path}?{query}")).await;
+                let reply = get(api.address, &format!("{path}?{query}")).await;
                 assert_eq!(reply.status, 400, "{path}?{query}");
                 assert!(reply.text().contains(text), "{}", reply.text());
             }
-            let reply = get(parts.address, &format!("{path}?peer=other&near=_agent")).await;
+            let reply = get(api.address, &format!("{path}?peer=other&near=_agent")).await;
             let found = reply.json();
             let empty = match &found {
                 Value::Object(found) => found.values().all(Value::is_null),
@@ -197,16 +209,16 @@ mod other_places {
             assert_eq!(reply.status, 200, "{path}");
             assert!(empty, "{path}: {found}");
             let here = format!("{path}?datacenter=dc1&dc=dc2&namespace=default");
-            let reply = get(parts.address, &here).await;
+            let reply = get(api.address, &here).await;
             assert_eq!(reply.status, 200, "{here}");
         }
     }
 
     #[tokio::test]
-    async fn a_wait_for_a_peer_lasts_as_long_as_asked_for() {
-        let parts = Parts::start().await;
+    async fn blocking_query_for_a_peer_times_out_normally() {
+        let api = InProcessApi::start().await;
         let path = "/v1/health/service/web?peer=other&index=1&wait=50ms";
-        let reply = get(parts.address, path).await;
+        let reply = get(api.address, path).await;
         assert_eq!((reply.index(), &*reply.text()), (1, "[]"));
     }
 }
@@ -215,13 +227,13 @@ mod watches {
     use super::*;
 
     #[tokio::test]
-    async fn a_list_of_services_differs_after_each_change_of_an_instance() {
-        let parts = Parts::start().await;
+    async fn service_list_changes_with_every_instance_change() {
+        let api = InProcessApi::start().await;
         let lists = async || {
             let mut lists = Vec::new();
             for query in ["", "?stale", "?cached", "?node-meta=rack:1"] {
                 let path = format!("/v1/catalog/services{query}");
-                lists.push(get(parts.address, &path).await.text());
+                lists.push(get(api.address, &path).await.text());
             }
             lists
         };
@@ -230,7 +242,7 @@ mod watches {
             let body = json!({
                 "Node": id, "Address": "10.0.0.1", "NodeMeta": {"rack": "1"}, "Service": service,
             });
-            put(parts.address, "/v1/catalog/register", &body.to_string()).await;
+            put(api.address, "/v1/catalog/register", &body.to_string()).await;
         };
         add("1", 1).await;
         let mut last = lists().await;
@@ -247,7 +259,7 @@ mod watches {
         }
         for id in ["4", "2"] {
             let body = json!({"Node": id, "ServiceID": id}).to_string();
-            put(parts.address, "/v1/catalog/deregister", &body).await;
+            put(api.address, "/v1/catalog/deregister", &body).await;
             let now = lists().await;
             for (now, last) in now.iter().zip(&last) {
                 assert_ne!(now, last, "without {id}");
@@ -257,20 +269,20 @@ mod watches {
     }
 
     #[tokio::test]
-    async fn a_service_with_few_tags_shows_its_changes_in_the_tags_of_others() {
-        let parts = Parts::start().await;
-        register(parts.address, "n", "db-1", &["x", "y", "z"]).await;
-        register(parts.address, "n", "web-1", &[]).await;
-        let list = async || get(parts.address, "/v1/catalog/services").await.text();
+    async fn change_to_an_untagged_service_rotates_other_services_tags() {
+        let api = InProcessApi::start().await;
+        register(api.address, "n", "db-1", &["x", "y", "z"]).await;
+        register(api.address, "n", "web-1", &[]).await;
+        let list = async || get(api.address, "/v1/catalog/services").await.text();
         let before = list().await;
-        register(parts.address, "n", "web-2", &[]).await;
-        register(parts.address, "n", "web-3", &[]).await;
+        register(api.address, "n", "web-2", &[]).await;
+        register(api.address, "n", "web-3", &[]).await;
         assert_ne!(list().await, before);
     }
 
     #[tokio::test]
-    async fn checks_of_a_service_stand_by_node_and_id_not_by_instance() {
-        let parts = Parts::start().await;
+    async fn service_checks_are_sorted_by_node_and_check_id() {
+        let api = InProcessApi::start().await;
         for (node, id, checks) in [
             ("b", "web-1", ["c3", "c1"]),
             ("a", "web-1", ["c4", "c2"]),
@@ -281,9 +293,9 @@ mod watches {
                 "Node": node, "Address": "10.0.0.1", "Checks": checks,
                 "Service": {"ID": id, "Service": "web"},
             });
-            put(parts.address, "/v1/catalog/register", &body.to_string()).await;
+            put(api.address, "/v1/catalog/register", &body.to_string()).await;
         }
-        let rows = get(parts.address, "/v1/health/checks/web").await.json();
+        let rows = get(api.address, "/v1/health/checks/web").await.json();
         let rows = rows.as_array().unwrap().iter();
         let text = |row: &Value, key: &str| row[key].as_str().unwrap().to_owned();
         let found: Vec<_> = rows
@@ -293,17 +305,17 @@ mod watches {
     }
 
     #[tokio::test]
-    async fn a_cached_read_is_a_hit_and_tells_its_age() {
-        let parts = Parts::start().await;
+    async fn cached_read_reports_a_hit_and_its_age() {
+        let api = InProcessApi::start().await;
         for path in [
             "catalog/services",
             "catalog/service/web",
             "health/service/web",
         ] {
-            let reply = get(parts.address, &format!("/v1/{path}?cached")).await;
-            let told = (reply.header("X-Cache"), reply.header("Age"));
-            assert_eq!(told, (Some("HIT"), Some("0")), "{path}");
-            let reply = get(parts.address, &format!("/v1/{path}")).await;
+            let reply = get(api.address, &format!("/v1/{path}?cached")).await;
+            let cache_headers = (reply.header("X-Cache"), reply.header("Age"));
+            assert_eq!(cache_headers, (Some("HIT"), Some("0")), "{path}");
+            let reply = get(api.address, &format!("/v1/{path}")).await;
             assert_eq!((reply.header("X-Cache"), reply.header("Age")), (None, None));
         }
     }

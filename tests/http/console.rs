@@ -8,8 +8,8 @@ use regex::Regex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-use crate::cli::{LIMIT, ask, command, program};
-use crate::kv::{acquires, said, send, session};
+use crate::cli::{PROCESS_TIMEOUT, command, program, run_cli};
+use crate::kv::{create_session, send, status_and_text, try_acquire};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, request};
@@ -23,8 +23,8 @@ pub(crate) fn instance(service: &str, node: &str, status: &str, output: &str) ->
 }
 
 /// Starts an agent whose service `db` is down, and whose node `c` is dead.
-async fn troubled() -> TestAgent {
-    let agent = TestAgent::settled().await;
+async fn start_unhealthy_agent() -> TestAgent {
+    let agent = TestAgent::start_registered().await;
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
     for registration in [
         instance("db", "a", "critical", "dial tcp 10.0.0.1:80: refused\nmore"),
@@ -43,11 +43,11 @@ async fn troubled() -> TestAgent {
 async fn read(agent: &TestAgent, path: &str) -> Value {
     let reply = send(agent.http_address(), &format!("GET internal/ui/{path}"), "").await;
     assert_eq!(reply.status, 200, "{}", reply.text());
-    serde_json::from_str(&timeless(&reply.text())).unwrap()
+    serde_json::from_str(&mask_times(&reply.text())).unwrap()
 }
 
 /// Masks each timestamp with `T`s.
-fn timeless(text: &str) -> String {
+fn mask_times(text: &str) -> String {
     let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
     let masked = time.replace_all(text, |found: &regex::Captures<'_>| match found.get(1) {
         Some(_) => "T".to_owned(),
@@ -63,8 +63,8 @@ pub(crate) fn column(rows: &Value, name: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn the_overview_counts_instances_and_groups_their_faults() {
-    let agent = troubled().await;
+async fn overview_counts_instances_and_groups_faults() {
+    let agent = start_unhealthy_agent().await;
     let overview = read(&agent, "overview").await;
     let cause = |kind, text, status, service, instances| {
         json!({"Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
@@ -106,8 +106,8 @@ async fn the_overview_counts_instances_and_groups_their_faults() {
 }
 
 #[tokio::test]
-async fn a_service_is_down_since_its_first_fault_though_a_later_one_explains_more() {
-    let agent = TestAgent::settled().await;
+async fn service_downtime_starts_at_its_first_fault() {
+    let agent = TestAgent::start_registered().await;
     let troubled = async || {
         let overview = get(agent.http_address(), "/v1/internal/ui/overview").await;
         overview.json()["Troubled"][0].clone()
@@ -127,8 +127,8 @@ async fn a_service_is_down_since_its_first_fault_though_a_later_one_explains_mor
 }
 
 #[tokio::test]
-async fn the_overview_is_bounded_and_says_how_much_there_is() {
-    let agent = TestAgent::settled().await;
+async fn overview_is_truncated_and_reports_totals() {
+    let agent = TestAgent::start_registered().await;
     for number in 0..210 {
         let (service, output) = (format!("s{number:03}"), format!("{number} {:4000}.", ""));
         agent
@@ -144,13 +144,13 @@ async fn the_overview_is_bounded_and_says_how_much_there_is() {
     assert_eq!((length("Causes"), length("Troubled")), (20, 200));
     assert_eq!(overview["CauseCount"], 210);
     assert!(overview.to_string().len() < 50_000);
-    let printed = ask(&agent, "status").await.out;
+    let printed = run_cli(&agent, "status").await.out;
     assert!(printed.contains("\nand 190 more\n") && printed.ends_with("\nand 10 more\n"));
 }
 
 #[tokio::test]
-async fn a_long_poll_of_the_overview_ends_when_only_an_output_changes() {
-    let agent = troubled().await;
+async fn overview_blocking_query_wakes_on_output_change() {
+    let agent = start_unhealthy_agent().await;
     let path = "/v1/internal/ui/overview";
     let index = get(agent.http_address(), path).await.index();
     let path = format!("{path}?index={index}");
@@ -162,8 +162,8 @@ async fn a_long_poll_of_the_overview_ends_when_only_an_output_changes() {
 }
 
 #[tokio::test]
-async fn the_history_selects_by_service_node_kind_and_time() {
-    let agent = troubled().await;
+async fn history_filters_by_service_node_kind_and_time() {
+    let agent = start_unhealthy_agent().await;
     let texts =
         async |query: &str| column(&read(&agent, &format!("history?{query}")).await, "Text");
     let newest = ["Node c failed", "web on c: new check web is critical"];
@@ -186,7 +186,7 @@ async fn the_history_selects_by_service_node_kind_and_time() {
     ] {
         let line = format!("GET internal/ui/history?{query}");
         assert_eq!(
-            said(agent.http_address(), &line, "").await,
+            status_and_text(agent.http_address(), &line, "").await,
             format!("400 {error}")
         );
     }
@@ -194,9 +194,9 @@ async fn the_history_selects_by_service_node_kind_and_time() {
 
 #[tokio::test]
 async fn locks_are_listed_with_their_sessions() {
-    let agent = TestAgent::settled().await;
-    let id = session(agent.http_address(), json!({})).await;
-    assert!(acquires(agent.http_address(), "a/b", &id).await);
+    let agent = TestAgent::start_registered().await;
+    let id = create_session(agent.http_address(), json!({})).await;
+    assert!(try_acquire(agent.http_address(), "a/b", &id).await);
     assert_eq!(
         read(&agent, "locks").await,
         json!([{"Key": "a/b", "Session": id}])
@@ -205,9 +205,9 @@ async fn locks_are_listed_with_their_sessions() {
 
 #[tokio::test]
 async fn status_prints_what_is_down_and_why() {
-    let agent = troubled().await;
+    let agent = start_unhealthy_agent().await;
     let leader = read(&agent, "overview").await["Leader"].clone();
-    let finished = ask(&agent, "status").await;
+    let finished = run_cli(&agent, "status").await;
     let expected = "\
 db is down
 
@@ -226,12 +226,12 @@ db       down      0 of 2  TTTTTTTTTTTTTTTTTTTT  dial tcp …: refused
 web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 ";
     let expected = expected.replace("LEADER", leader.as_str().unwrap());
-    assert_eq!((finished.code, timeless(&finished.out)), (3, expected));
+    assert_eq!((finished.code, mask_times(&finished.out)), (3, expected));
 }
 
 #[tokio::test]
-async fn status_has_an_exit_code_for_each_state_and_follows_them() {
-    let agent = TestAgent::settled().await;
+async fn status_exit_code_and_watch_track_each_state() {
+    let agent = TestAgent::start_registered().await;
     let address = format!("-http-addr={}", agent.http_address());
     let mut watch = command(program(), &["status", "-watch", &address]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
@@ -251,45 +251,46 @@ async fn status_has_an_exit_code_for_each_state_and_follows_them() {
                 .register_in_catalog(instance("web", "a", status, "\u{1b}[2J"))
                 .await;
         }
-        let finished = ask(&agent, "status").await;
+        let finished = run_cli(&agent, "status").await;
         assert_eq!(
             (finished.code, finished.out.lines().next()),
             (code, Some(headline))
         );
         assert!(!finished.out.contains('\u{1b}'));
         let seen = async { while lines.next_line().await.unwrap().unwrap() != headline {} };
-        tokio::time::timeout(LIMIT, seen).await.unwrap();
+        tokio::time::timeout(PROCESS_TIMEOUT, seen).await.unwrap();
     }
-    let unreachable = ask(&agent, "status -http-addr=127.0.0.1:1").await;
+    let unreachable = run_cli(&agent, "status -http-addr=127.0.0.1:1").await;
     assert_eq!((unreachable.code, unreachable.out.as_str()), (1, ""));
 }
 
 #[tokio::test]
 async fn history_prints_the_oldest_change_first() {
-    let agent = troubled().await;
+    let agent = start_unhealthy_agent().await;
     agent
         .register_in_catalog(instance("mail", "a", "critical", "no route\nmore"))
         .await;
-    let finished = ask(&agent, "history -service=mail -since=1h").await;
+    let finished = run_cli(&agent, "history -service=mail -since=1h").await;
     let expected = "\
 Time                  Service  Change                                 From     To           Output
 TTTTTTTTTTTTTTTTTTTT  mail     mail on a was registered                        10.0.0.1:80
 TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  critical     no route
 ";
     assert_eq!(
-        (finished.code, timeless(&finished.out).as_str()),
+        (finished.code, mask_times(&finished.out).as_str()),
         (0, expected)
     );
-    ask(&agent, "history -until=1h -format=json")
+    run_cli(&agent, "history -until=1h -format=json")
         .await
-        .is(0, "[]\n", "");
-    let cut = ask(&agent, "history -limit=1").await;
+        .assert_output(0, "[]\n", "");
+    let cut = run_cli(&agent, "history -limit=1").await;
     assert_eq!(cut.err, "These are the newest 1; -limit shows more.\n");
 }
 
 #[tokio::test]
-async fn files_have_a_policy_and_are_sent_once_and_compressed() {
-    let agent = TestAgent::with(r#"{"ui": true, "ui_config": {"content_path": "a/b"}}"#).await;
+async fn assets_have_csp_etag_and_compression() {
+    let agent =
+        TestAgent::with_config(r#"{"ui": true, "ui_config": {"content_path": "a/b"}}"#).await;
     let fetch = async |path, headers| request(agent.http_address(), "GET", path, headers, "").await;
     let page = fetch("/a/b/", &[]).await;
     assert!(page.text().contains("&#34;root&#34;:&#34;../../&#34;"));

@@ -9,7 +9,7 @@ use herald_client::http::encode;
 
 use crate::support::agent::TestAgent;
 use crate::support::http::{Connection, Reply, get, put};
-use crate::support::parts::{Parts, config};
+use crate::support::in_process::{InProcessApi, config};
 
 async fn register(address: SocketAddr, body: Value) {
     let reply = put(address, "/v1/catalog/register", &body.to_string()).await;
@@ -17,7 +17,7 @@ async fn register(address: SocketAddr, body: Value) {
 }
 
 /// Registers two nodes with an instance of `web` each, and `db` on the first.
-async fn fill(address: SocketAddr) {
+async fn populate(address: SocketAddr) {
     for (node, ip, rack, version, status) in [
         ("n-a", "10.0.0.1", "1", "v1", "passing"),
         ("n-b", "10.0.0.2", "2", "v2", "critical"),
@@ -46,7 +46,7 @@ async fn fill(address: SocketAddr) {
     register(address, db).await;
 }
 
-async fn read(address: SocketAddr, path: &str, filter: &str) -> Reply {
+async fn get_filtered(address: SocketAddr, path: &str, filter: &str) -> Reply {
     let mark = if path.contains('?') { '&' } else { '?' };
     get(address, &format!("{path}{mark}filter={}", encode(filter))).await
 }
@@ -62,8 +62,8 @@ fn column(reply: &Reply, pointer: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
     for (filter, expected) in [
         ("", &["n-a", "n-b"][..]),
         ("Node.Meta.rack == 2", &["n-b"]),
@@ -82,18 +82,18 @@ async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
         ("Service.ID matches `-v[13]$`", &["n-a"]),
         ("Service.Port == 81", &[]),
     ] {
-        let reply = read(parts.address, "/v1/health/service/web", filter).await;
+        let reply = get_filtered(api.address, "/v1/health/service/web", filter).await;
         assert_eq!(column(&reply, "/Node/Node"), expected, "{filter}");
     }
     let path = "/v1/health/service/web?passing&tag=v2";
-    let reply = read(parts.address, path, "Service.Port == 80").await;
+    let reply = get_filtered(api.address, path, "Service.Port == 80").await;
     assert_eq!(reply.text(), "[]", "all conditions must hold");
 }
 
 #[tokio::test]
-async fn checks_are_filtered_wherever_they_are_listed() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
+async fn every_check_listing_can_be_filtered() {
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
     for (path, filter, expected) in [
         ("checks/web", "Status == critical", &["n-b"][..]),
         ("checks/web", "v1 in ServiceTags", &["n-a"]),
@@ -103,15 +103,15 @@ async fn checks_are_filtered_wherever_they_are_listed() {
         ("state/any", "Name == http", &["n-a", "n-b"]),
         ("state/passing", "Name matches `^h`", &["n-a"]),
     ] {
-        let reply = read(parts.address, &format!("/v1/health/{path}"), filter).await;
+        let reply = get_filtered(api.address, &format!("/v1/health/{path}"), filter).await;
         assert_eq!(column(&reply, "/Node"), expected, "{path} {filter}");
     }
 }
 
 #[tokio::test]
 async fn nodes_and_services_of_the_catalog_are_filtered() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
     for (path, filter, expected) in [
         ("nodes", "Meta.rack == 1", &["n-a"][..]),
         ("nodes", "Address matches `\\.2$`", &["n-b"]),
@@ -124,15 +124,15 @@ async fn nodes_and_services_of_the_catalog_are_filtered() {
         ),
         ("service/web", "v1 not in ServiceTags", &["n-b"]),
     ] {
-        let reply = read(parts.address, &format!("/v1/catalog/{path}"), filter).await;
+        let reply = get_filtered(api.address, &format!("/v1/catalog/{path}"), filter).await;
         assert_eq!(column(&reply, "/Node"), expected, "{path} {filter}");
     }
 }
 
 #[tokio::test]
-async fn a_list_of_services_is_filtered_by_their_instances_and_shows_the_tags_of_those() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
+async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
     let path = "/v1/catalog/services";
     for (path, filter, expected) in [
         (path, "ServiceName == web", json!({"web": ["v1", "v2"]})),
@@ -146,47 +146,51 @@ async fn a_list_of_services_is_filtered_by_their_instances_and_shows_the_tags_of
             json!({"web": ["v2"]}),
         ),
     ] {
-        let reply = read(parts.address, path, filter).await;
-        let mut shown = reply.json();
+        let reply = get_filtered(api.address, path, filter).await;
+        let mut body_json = reply.json();
         // The order of tags depends on the order of changes.
-        for tags in shown.as_object_mut().unwrap().values_mut() {
+        for tags in body_json.as_object_mut().unwrap().values_mut() {
             let tags = tags.as_array_mut().unwrap();
             tags.sort_by_key(ToString::to_string);
         }
-        assert_eq!((reply.status, shown), (200, expected), "{path} {filter}");
+        assert_eq!(
+            (reply.status, body_json),
+            (200, expected),
+            "{path} {filter}"
+        );
     }
 }
 
 #[tokio::test]
-async fn services_of_a_node_are_filtered_and_the_node_stays() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
-    let reply = read(parts.address, "/v1/catalog/node/n-a", "Port == 5432").await;
-    let shown = reply.json();
-    assert_eq!(shown["Node"]["Node"], json!("n-a"));
-    let ids: Vec<_> = shown["Services"].as_object().unwrap().keys().collect();
+async fn node_services_are_filtered_without_dropping_the_node() {
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
+    let reply = get_filtered(api.address, "/v1/catalog/node/n-a", "Port == 5432").await;
+    let body_json = reply.json();
+    assert_eq!(body_json["Node"]["Node"], json!("n-a"));
+    let ids: Vec<_> = body_json["Services"].as_object().unwrap().keys().collect();
     assert_eq!(ids, ["db-1"]);
 
     let path = "/v1/catalog/node-services/n-a";
-    let reply = read(parts.address, path, "Service == web").await;
-    let shown = reply.json();
-    assert_eq!(shown["Services"].as_array().unwrap().len(), 1);
-    assert_eq!(shown["Services"][0]["ID"], json!("web-v1"));
-    let reply = read(parts.address, path, "Service == nothing").await;
+    let reply = get_filtered(api.address, path, "Service == web").await;
+    let body_json = reply.json();
+    assert_eq!(body_json["Services"].as_array().unwrap().len(), 1);
+    assert_eq!(body_json["Services"][0]["ID"], json!("web-v1"));
+    let reply = get_filtered(api.address, path, "Service == nothing").await;
     assert_eq!(reply.json()["Services"], json!([]));
     assert_eq!(reply.json()["Node"]["Node"], json!("n-a"));
 }
 
 #[tokio::test]
 async fn services_and_checks_of_the_agent_are_filtered() {
-    let parts = Parts::start().await;
+    let api = InProcessApi::start().await;
     for (name, port) in [("web", 80), ("db", 5432)] {
         let body = json!({
             "Name": name, "Port": port, "Tags": [name], "Meta": {"kind": name},
             "Check": {"TTL": "60s", "Status": "passing"},
         });
         let path = "/v1/agent/service/register";
-        let reply = put(parts.address, path, &body.to_string()).await;
+        let reply = put(api.address, path, &body.to_string()).await;
         assert_eq!(reply.status, 200, "{}", reply.text());
     }
     for (path, filter, expected) in [
@@ -207,17 +211,17 @@ async fn services_and_checks_of_the_agent_are_filtered() {
         ),
         ("checks", "CheckID matches `db$`", &["service:db"]),
     ] {
-        let reply = read(parts.address, &format!("/v1/agent/{path}"), filter).await;
-        let shown = reply.json();
-        let ids: Vec<_> = shown.as_object().unwrap().keys().collect();
+        let reply = get_filtered(api.address, &format!("/v1/agent/{path}"), filter).await;
+        let body_json = reply.json();
+        let ids: Vec<_> = body_json.as_object().unwrap().keys().collect();
         assert_eq!(ids, expected, "{path} {filter}");
     }
 }
 
 #[tokio::test]
-async fn a_bad_filter_is_refused_everywhere_with_the_reason() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
+async fn invalid_filter_is_rejected_everywhere_with_the_reason() {
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
     let prefix = "Failed to create boolean expression evaluator: ";
     for path in [
         "health/service/web",
@@ -232,38 +236,43 @@ async fn a_bad_filter_is_refused_everywhere_with_the_reason() {
         "catalog/node-services/n-a",
     ] {
         let path = format!("/v1/{path}");
-        let reply = read(parts.address, &path, "Bogus == 1").await;
+        let reply = get_filtered(api.address, &path, "Bogus == 1").await;
         let text = format!("{prefix}Selector \"Bogus\" is not valid");
         assert_eq!((reply.status, reply.text()), (400, text), "{path}");
         assert_eq!(reply.header("X-Consul-Index"), Some("1"), "{path}");
-        let reply = read(parts.address, &path, "  ").await;
+        let reply = get_filtered(api.address, &path, "  ").await;
         let start = format!("{prefix}1:3 (2): no match found, expected: ");
         assert_eq!(reply.status, 400, "{path}");
         assert!(reply.text().starts_with(&start), "{}", reply.text());
         // An empty filter means no filter.
-        let reply = read(parts.address, &path, "").await;
+        let reply = get_filtered(api.address, &path, "").await;
         assert_eq!(reply.status, 200, "{path}");
     }
     for path in ["/v1/agent/services", "/v1/agent/checks"] {
-        let reply = read(parts.address, path, "Bogus == 1").await;
+        let reply = get_filtered(api.address, path, "Bogus == 1").await;
         let text = "Selector \"Bogus\" is not valid";
         assert_eq!((reply.status, reply.text().as_str()), (400, text), "{path}");
-        let reply = read(parts.address, path, " ").await;
+        let reply = get_filtered(api.address, path, " ").await;
         assert!(reply.text().starts_with("1:2 (1): "), "{}", reply.text());
     }
 }
 
 #[tokio::test]
-async fn a_read_without_filter_refuses_one() {
-    let parts = Parts::start().await;
-    let reply = read(parts.address, "/v1/coordinate/nodes", "Node == a").await;
+async fn endpoint_without_filter_support_rejects_a_filter() {
+    let api = InProcessApi::start().await;
+    let reply = get_filtered(api.address, "/v1/coordinate/nodes", "Node == a").await;
     assert_eq!(reply.status, 400);
     let text = "query parameter filter=\"Node == a\" is not supported by this read";
     assert_eq!(reply.text(), text);
 }
 
 /// Starts a filtered blocking query at `index`, and returns its connection.
-async fn wait(address: SocketAddr, path: &str, filter: &str, index: u64) -> Connection {
+async fn start_blocking_query(
+    address: SocketAddr,
+    path: &str,
+    filter: &str,
+    index: u64,
+) -> Connection {
     let mut connection = Connection::open(address).await;
     let filter = encode(filter);
     let path = format!("{path}?index={index}&wait=60s&filter={filter}");
@@ -273,9 +282,9 @@ async fn wait(address: SocketAddr, path: &str, filter: &str, index: u64) -> Conn
 }
 
 #[tokio::test]
-async fn a_waiting_read_misses_no_change_inside_its_selection() {
-    let parts = Parts::start().await;
-    fill(parts.address).await;
+async fn filtered_blocking_query_wakes_on_every_matching_change() {
+    let api = InProcessApi::start().await;
+    populate(api.address).await;
     // Each row starts to match through a change to a different part of the catalog.
     for (path, filter, change) in [
         (
@@ -327,10 +336,10 @@ async fn a_waiting_read_misses_no_change_inside_its_selection() {
             json!({"Node": "n-b", "Address": "10.0.0.9"}),
         ),
     ] {
-        let before = read(parts.address, path, filter).await;
+        let before = get_filtered(api.address, path, filter).await;
         assert_eq!(before.text(), "[]", "{path} {filter}");
-        let mut waiting = wait(parts.address, path, filter, before.index()).await;
-        register(parts.address, change).await;
+        let mut waiting = start_blocking_query(api.address, path, filter, before.index()).await;
+        register(api.address, change).await;
         let woken = waiting.reply().await.unwrap();
         assert_eq!(woken.json().as_array().unwrap().len(), 1, "{path} {filter}");
         assert!(woken.index() > before.index());
@@ -338,17 +347,17 @@ async fn a_waiting_read_misses_no_change_inside_its_selection() {
 }
 
 #[tokio::test]
-async fn a_filter_may_be_as_long_as_is_allowed() {
-    let bounds = herald_http::Config {
-        header_deadline: Duration::from_secs(60),
+async fn filter_length_limit_is_exact() {
+    let http_config = herald_http::Config {
+        header_timeout: Duration::from_secs(60),
         ..config()
     };
-    let parts = Parts::start_with(bounds, false).await;
-    fill(parts.address).await;
+    let api = InProcessApi::start_with(http_config, false).await;
+    populate(api.address).await;
     let filter = format!("{:8192}", "Node == `n-a`");
-    let reply = read(parts.address, "/v1/catalog/nodes", &filter).await;
+    let reply = get_filtered(api.address, "/v1/catalog/nodes", &filter).await;
     assert_eq!(column(&reply, "/Node"), ["n-a"]);
-    let reply = read(parts.address, "/v1/catalog/nodes", &format!("{filter} ")).await;
+    let reply = get_filtered(api.address, "/v1/catalog/nodes", &format!("{filter} ")).await;
     assert_eq!(reply.status, 400);
     assert!(
         reply

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use regex::Regex;
 
-use herald_api::{AllowAll, Authorizer, Grants};
+use herald_api::{AllowAll, Authorizer, TokenPermissions};
 use herald_base::document::page::sources;
 
 use crate::support::eventually;
 use crate::support::http::{get, put, request};
-use crate::support::parts::Parts;
+use crate::support::in_process::InProcessApi;
 
 /// A body that is valid for every write of the catalog.
 const BODY: &str = r#"{"Node": "x", "Address": "10.0.0.1", "Coord": {"Vec": [0,0,0,0,0,0,0,0]}}"#;
@@ -25,7 +25,7 @@ struct Tokens {
 }
 
 impl Authorizer for Tokens {
-    fn grants(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn Grants>> {
+    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
         let is_known = token? == "root" || token? == "guest" && !self.revoked.load(SeqCst);
         self.calls.fetch_add(1, SeqCst);
         is_known.then_some(Arc::new(AllowAll))
@@ -50,8 +50,8 @@ fn paths() -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_path_refuses_an_unknown_token() {
-    let parts = Parts::guarded_by(Arc::<Tokens>::default()).await;
+async fn every_path_rejects_an_unknown_token() {
+    let api = InProcessApi::with_authorizer(Arc::<Tokens>::default()).await;
     for path in paths().iter().map(String::as_str).chain(["/ui/plain"]) {
         let mut statuses = Vec::new();
         for (method, body) in [("GET", ""), ("PUT", BODY), ("POST", BODY), ("DELETE", "")] {
@@ -60,14 +60,14 @@ async fn every_path_refuses_an_unknown_token() {
                 "/v1/query" | "/v1/query/{tail}" if !body.is_empty() => QUERY,
                 _ => body,
             };
-            statuses.push(request(parts.address, method, path, &[], body).await.status);
+            statuses.push(request(api.address, method, path, &[], body).await.status);
         }
         statuses.retain(|status| *status != 405);
         statuses.dedup();
         assert_eq!(statuses, [403], "{path}");
     }
     assert_eq!(
-        get(parts.address, "/v1/catalog/nodes?token=root")
+        get(api.address, "/v1/catalog/nodes?token=root")
             .await
             .text(),
         "[]"
@@ -78,28 +78,21 @@ async fn every_path_refuses_an_unknown_token() {
         "/v1/catalog/datacenters",
         "/ui/plain",
     ] {
-        let reply = request(
-            parts.address,
-            "GET",
-            path,
-            &[("X-Consul-Token", "root")],
-            "",
-        )
-        .await;
+        let reply = request(api.address, "GET", path, &[("X-Consul-Token", "root")], "").await;
         assert_eq!(reply.status, 200, "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_long_poll_is_refused_if_its_token_was_revoked_meanwhile() {
+async fn blocking_query_is_rejected_if_its_token_is_revoked_meanwhile() {
     let tokens = Arc::<Tokens>::default();
-    let parts = Parts::guarded_by(tokens.clone()).await;
+    let api = InProcessApi::with_authorizer(tokens.clone()).await;
     let revoke = async {
         eventually(async || tokens.calls.load(SeqCst) > 0).await;
         tokens.revoked.store(true, SeqCst);
-        put(parts.address, "/v1/catalog/register?token=root", BODY).await
+        put(api.address, "/v1/catalog/register?token=root", BODY).await
     };
-    let poll = get(parts.address, "/v1/catalog/nodes?index=1&token=guest");
+    let poll = get(api.address, "/v1/catalog/nodes?index=1&token=guest");
     let (poll, write) = tokio::join!(poll, revoke);
     assert_eq!((poll.status, write.status), (403, 200));
 }

@@ -8,12 +8,12 @@ use crate::http::console::instance;
 use crate::support::agent::TestAgent;
 use crate::support::http::{Reply, get, put};
 
-async fn ask(agent: &TestAgent, query: &str) -> Reply {
+async fn discover(agent: &TestAgent, query: &str) -> Reply {
     get(agent.http_address(), &format!("/v1/prometheus/sd?{query}")).await
 }
 
 async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
-    let reply = ask(agent, query).await;
+    let reply = discover(agent, query).await;
     assert_eq!(reply.status, 200, "{query}: {}", reply.text());
     assert_eq!(reply.header("Content-Type"), Some("application/json"));
     reply.json().as_array().unwrap().clone()
@@ -29,8 +29,8 @@ async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_instance_is_a_group_with_the_labels_of_consul_sd() {
-    let agent = TestAgent::settled().await;
+async fn each_instance_is_a_group_with_consul_sd_labels() {
+    let agent = TestAgent::start_registered().await;
     let registration = json!({
         "Node": "a", "Address": "10.0.0.1", "TaggedAddresses": {"wan-v4": "192.0.2.1"},
         "NodeMeta": {"rack-row": "7", "größe.m": "2"},
@@ -57,22 +57,22 @@ async fn an_instance_is_a_group_with_the_labels_of_consul_sd() {
         "__meta_consul_tags": ",v2,eu,",
     }});
     assert_eq!(groups(&agent, "service=web").await, [expected]);
-    let text = ask(&agent, "service=web").await.text();
+    let text = discover(&agent, "service=web").await.text();
     assert_eq!(text.matches("metadata_a_b").count(), 1);
 }
 
 #[tokio::test]
-async fn the_target_is_the_address_of_the_instance_or_else_of_its_node() {
-    let agent = TestAgent::settled().await;
-    for (of_node, own, target) in [
+async fn target_is_the_service_address_or_else_the_node_address() {
+    let agent = TestAgent::start_registered().await;
+    for (node_address, service_address, target) in [
         ("10.0.0.1", "", "10.0.0.1:80"),
         ("2001:db8::1", "", "[2001:db8::1]:80"),
         ("2001:db8::1", "10.0.0.2", "10.0.0.2:80"),
         ("10.0.0.1", "2001:db8::2", "[2001:db8::2]:80"),
         ("10.0.0.1", "db.example.com", "db.example.com:80"),
     ] {
-        let service = json!({"Service": "web", "Address": own, "Port": 80});
-        let registration = json!({"Node": "a", "Address": of_node, "Service": service});
+        let service = json!({"Service": "web", "Address": service_address, "Port": 80});
+        let registration = json!({"Node": "a", "Address": node_address, "Service": service});
         agent.register_in_catalog(registration).await;
         let groups = groups(&agent, "service=web").await;
         assert_eq!(groups[0]["targets"], json!([target]));
@@ -82,7 +82,7 @@ async fn the_target_is_the_address_of_the_instance_or_else_of_its_node() {
 
 #[tokio::test]
 async fn parameters_select_the_instances() {
-    let agent = TestAgent::settled().await;
+    let agent = TestAgent::start_registered().await;
     for (service, node, status, tags) in [
         ("web", "a", "passing", ["v1", "eu"]),
         ("web", "b", "warning", ["v2", "eu"]),
@@ -115,16 +115,16 @@ async fn parameters_select_the_instances() {
 }
 
 #[tokio::test]
-async fn maintenance_is_a_health_of_its_own_and_a_drain_is_critical() {
-    let agent = TestAgent::settled().await;
-    for (check, of, health) in [
+async fn health_label_is_maintenance_for_maintenance_and_critical_for_drain() {
+    let agent = TestAgent::start_registered().await;
+    for (check, service_id, health) in [
         ("_service_drain:web", "web", "critical"),
         ("_service_maintenance:web", "web", "maintenance"),
         ("_node_maintenance", "", "maintenance"),
     ] {
         let mut registration = instance("web", "a", "critical", "");
         registration["Check"]["CheckID"] = json!(check);
-        registration["Check"]["ServiceID"] = json!(of);
+        registration["Check"]["ServiceID"] = json!(service_id);
         agent.register_in_catalog(registration).await;
         assert_eq!(labels(&agent, "service=web", "health").await, health);
         let node = json!({"Node": "a"});
@@ -133,8 +133,8 @@ async fn maintenance_is_a_health_of_its_own_and_a_drain_is_critical() {
 }
 
 #[tokio::test]
-async fn bad_parameters_are_refused() {
-    let agent = TestAgent::settled().await;
+async fn bad_parameters_are_rejected() {
+    let agent = TestAgent::start_registered().await;
     for (query, reason) in [
         ("service=web&service=", "Missing service name"),
         ("passing=perhaps", "Invalid value for ?passing"),
@@ -143,7 +143,7 @@ async fn bad_parameters_are_refused() {
         ("stale&consistent", "stale"),
         ("dc=dc9", "datacenter"),
     ] {
-        let reply = ask(&agent, query).await;
+        let reply = discover(&agent, query).await;
         assert_eq!(reply.status, 400, "{query}");
         assert!(reply.text().contains(reason), "{query}: {}", reply.text());
     }

@@ -11,7 +11,7 @@ use crate::support::http::{Reply, get, put, request};
 
 /// Starts a server with `db` on the nodes `e1` to `e4`: passing, passing, warning, critical.
 async fn server(configuration: &str) -> TestAgent {
-    let server = TestAgent::with(configuration).await;
+    let server = TestAgent::with_config(configuration).await;
     for (number, status, tags) in [
         (1, "passing", ["Primary", "eu"]),
         (2, "passing", ["replica", "us"]),
@@ -30,7 +30,7 @@ async fn server(configuration: &str) -> TestAgent {
 }
 
 /// Starts a client agent `c1` that has joined `server`.
-async fn client_of(server: &TestAgent, configuration: &str) -> TestAgent {
+async fn joined_client(server: &TestAgent, configuration: &str) -> TestAgent {
     let client = TestAgent::try_named("c1", configuration).await.unwrap();
     put(
         client.http_address(),
@@ -38,7 +38,7 @@ async fn client_of(server: &TestAgent, configuration: &str) -> TestAgent {
         "",
     )
     .await;
-    eventually(async || client.ask("c1.node.consul A").await.data().len() == 1).await;
+    eventually(async || client.query("c1.node.consul A").await.data().len() == 1).await;
     client
 }
 
@@ -58,7 +58,7 @@ async fn create(agent: &TestAgent, query: Value) -> String {
 }
 
 /// Builds a query for the service `db` with extra conditions.
-fn of_db(name: &str, mut conditions: Value) -> Value {
+fn db_query(name: &str, mut conditions: Value) -> Value {
     conditions["Service"] = "db".into();
     json!({"Name": name, "Service": conditions})
 }
@@ -83,17 +83,17 @@ fn ttls(answer: &Answer) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn a_query_is_created_shown_replaced_and_deleted_at_any_agent() {
+async fn query_crud_works_on_server_and_client() {
     let server = server("{}").await;
-    let client = client_of(&server, r#"{"server": false}"#).await;
+    let client = joined_client(&server, r#"{"server": false}"#).await;
     for agent in [&server, &client] {
         let empty = read(agent, "").await;
         assert_eq!(empty.json(), json!([]));
         let waiting = format!("?index={}", empty.index());
         let failover = json!({"Targets": [{"Datacenter": "dc9"}]});
-        let query = of_db("One", json!({"Tags": [], "Failover": failover}));
+        let query = db_query("One", json!({"Tags": [], "Failover": failover}));
         let (listed, id) = tokio::join!(read(agent, &waiting), create(agent, query));
-        let mut shown = json!({
+        let mut expected_query = json!({
             "ID": id, "Name": "One", "Session": "", "Token": "", "DNS": {"TTL": ""},
             "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},
             "Service": {
@@ -104,12 +104,15 @@ async fn a_query_is_created_shown_replaced_and_deleted_at_any_agent() {
             "CreateIndex": listed.index(), "ModifyIndex": listed.index(),
         });
         let path = format!("/{}", id.to_uppercase());
-        assert_eq!(listed.json(), json!([shown]));
-        assert_eq!(read(agent, &path).await.json(), json!([shown]));
-        assert_eq!(read(agent, "/one/explain").await.json()["Query"], shown);
+        assert_eq!(listed.json(), json!([expected_query]));
+        assert_eq!(read(agent, &path).await.json(), json!([expected_query]));
+        assert_eq!(
+            read(agent, "/one/explain").await.json()["Query"],
+            expected_query
+        );
         // Clients send back the query that they have read.
-        shown["Service"]["Tags"] = json!(["none"]);
-        let replaced = send(agent, "PUT", &path, &shown).await;
+        expected_query["Service"]["Tags"] = json!(["none"]);
+        let replaced = send(agent, "PUT", &path, &expected_query).await;
         assert_eq!((replaced.status, replaced.text().as_str()), (200, ""));
         let expected = json!({
             "Service": "db", "Nodes": [], "DNS": {"TTL": ""}, "Datacenter": "dc1", "PeerName": "",
@@ -136,7 +139,7 @@ async fn a_query_is_created_shown_replaced_and_deleted_at_any_agent() {
 async fn http_and_dns_select_the_same_instances_at_any_agent() {
     // Only the query's own `OnlyPassing` decides whether warning instances are included.
     let server = server(r#"{"dns_config": {"only_passing": true}}"#).await;
-    let client = client_of(
+    let client = joined_client(
         &server,
         r#"{"server": false, "dns_config": {"allow_stale": false}}"#,
     )
@@ -155,7 +158,7 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
         ("mesh", json!({"Connect": true}), &[]),
         ("peer", json!({"Peer": "x"}), &[]),
     ] {
-        let id = create(&server, of_db(name, conditions)).await;
+        let id = create(&server, db_query(name, conditions)).await;
         for agent in [&server, &client] {
             let mut found = ports(&read(agent, &format!("/{name}/execute")).await);
             found.sort_unstable();
@@ -165,9 +168,9 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
                     .eq(expected.iter().map(|port| u64::from(*port))),
                 "{name}"
             );
-            let services = agent.ask(&format!("_{name}._tcp.query.consul SRV")).await;
+            let services = agent.query(&format!("_{name}._tcp.query.consul SRV")).await;
             assert_eq!(services.ports(), expected, "{name}");
-            let addresses = agent.ask(&format!("{id}.query.dc1.consul A")).await;
+            let addresses = agent.query(&format!("{id}.query.dc1.consul A")).await;
             let wanted: Vec<_> = expected
                 .iter()
                 .map(|number| format!("10.0.0.{number}"))
@@ -187,7 +190,7 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
         ("_tcp.query.consul A", ResponseCode::NoError),
     ] {
         for agent in [&server, &client] {
-            let answer = agent.ask(question).await;
+            let answer = agent.query(question).await;
             assert_eq!(
                 (answer.code(), answer.has_soa()),
                 (code, true),
@@ -202,9 +205,9 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
 #[tokio::test]
 async fn instances_are_shuffled_or_sorted_by_distance() {
     let server = server("{}").await;
-    let client = client_of(&server, r#"{"server": false}"#).await;
-    for (node, place) in [("e1", 0.5), ("e2", 3.0), ("e3", 1.0)] {
-        let coordinate = json!({"Vec": [place, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
+    let client = joined_client(&server, r#"{"server": false}"#).await;
+    for (node, position) in [("e1", 0.5), ("e2", 3.0), ("e3", 1.0)] {
+        let coordinate = json!({"Vec": [position, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
         server
             .put(
                 "/v1/coordinate/update",
@@ -219,7 +222,11 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
         ("own", "_agent"),
         ("asker", "_ip"),
     ] {
-        create(&server, of_db(name, json!({"Near": near, "Tags": ["!x"]}))).await;
+        create(
+            &server,
+            db_query(name, json!({"Near": near, "Tags": ["!x"]})),
+        )
+        .await;
     }
     let order = async |agent, path| ports(&read(agent, path).await);
     eventually(async || order(&server, "/any/execute").await.len() == 4).await;
@@ -253,7 +260,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
             (&client, "asker", "c1"),
         ] {
             let targets = agent
-                .ask(&format!("{name}.query.consul SRV"))
+                .query(&format!("{name}.query.consul SRV"))
                 .await
                 .targets();
             let nodes: Vec<_> = targets
@@ -268,7 +275,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
 }
 
 #[tokio::test]
-async fn a_template_is_filled_in_and_dns_takes_the_ttl_of_the_query_or_its_service() {
+async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
     let server = server(r#"{"dns_config": {"service_ttl": {"db": "7s"}}}"#).await;
     let template = json!({
         "Name": "geo-", "DNS": {"TTL": "1m"},
@@ -300,7 +307,7 @@ async fn a_template_is_filled_in_and_dns_takes_the_ttl_of_the_query_or_its_servi
         ("db", &[1, 2, 3], 7),
         ("geo-0", &[1, 2, 3], 0),
     ] {
-        let answer = server.ask(&format!("{name}.query.consul SRV")).await;
+        let answer = server.query(&format!("{name}.query.consul SRV")).await;
         assert_eq!(
             (answer.ports(), ttls(&answer)),
             (ports.to_vec(), vec![ttl]),
@@ -330,8 +337,8 @@ async fn a_template_is_filled_in_and_dns_takes_the_ttl_of_the_query_or_its_servi
 }
 
 #[tokio::test]
-async fn a_query_ends_with_its_session() {
-    let server = TestAgent::settled().await;
+async fn query_is_deleted_with_its_session() {
+    let server = TestAgent::start_registered().await;
     let session = put(server.http_address(), "/v1/session/create", "")
         .await
         .json();
@@ -356,7 +363,7 @@ async fn a_query_ends_with_its_session() {
 }
 
 /// Returns invalid fields with their expected errors. `id` is the ID of the existing query `taken`.
-fn mistakes(id: &str) -> Vec<(&'static str, Value, &'static str)> {
+fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
     vec![
         ("Name", json!(""), "Must be bound to a session"),
         (
@@ -409,12 +416,12 @@ fn mistakes(id: &str) -> Vec<(&'static str, Value, &'static str)> {
 }
 
 #[tokio::test]
-async fn a_wrong_definition_is_refused_and_changes_nothing() {
+async fn invalid_definition_is_rejected_and_changes_nothing() {
     let server = TestAgent::start().await;
-    let id = create(&server, of_db("taken", json!({}))).await;
+    let id = create(&server, db_query("taken", json!({}))).await;
     let before = read(&server, "").await;
-    for (field, value, text) in mistakes(&id) {
-        let mut query = of_db("new", json!({}));
+    for (field, value, text) in invalid_fields(&id) {
+        let mut query = db_query("new", json!({}));
         query[field] = value;
         let reply = send(&server, "POST", "", &query).await;
         assert!(
@@ -424,7 +431,7 @@ async fn a_wrong_definition_is_refused_and_changes_nothing() {
         );
     }
     for method in ["PUT", "DELETE"] {
-        let reply = send(&server, method, "/taken", &of_db("new", json!({}))).await;
+        let reply = send(&server, method, "/taken", &db_query("new", json!({}))).await;
         assert_eq!(
             reply.text(),
             "Cannot modify non-existent prepared query: 'taken'"
@@ -440,29 +447,29 @@ async fn a_wrong_definition_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_client_agent_without_servers_does_not_call_a_query_missing() {
+async fn client_without_servers_returns_servfail_for_queries() {
     let server = server("{}").await;
-    let client = client_of(&server, r#"{"server": false}"#).await;
+    let client = joined_client(&server, r#"{"server": false}"#).await;
     server.stop().await;
     assert_eq!(
-        client.ask("any.query.consul A").await.code(),
+        client.query("any.query.consul A").await.code(),
         ResponseCode::ServFail
     );
     client.stop().await;
 }
 
 #[tokio::test]
-async fn one_address_creates_no_more_queries_than_its_limit() {
-    let agent = TestAgent::with(r#"{"limits": {"client_queries_max": 1}}"#).await;
+async fn queries_per_client_address_are_limited() {
+    let agent = TestAgent::with_config(r#"{"limits": {"client_queries_max": 1}}"#).await;
     let create = async |name| {
         let body = json!({"Name": name, "Service": {"Service": "web"}}).to_string();
-        crate::kv::said(agent.http_address(), "POST query", &body).await
+        crate::kv::status_and_text(agent.http_address(), "POST query", &body).await
     };
     assert!(create("first").await.starts_with("200 "));
-    let refused = create("second").await;
+    let rejected = create("second").await;
     assert!(
-        refused.starts_with("429 ") && refused.contains("client_queries_max"),
-        "{refused}"
+        rejected.starts_with("429 ") && rejected.contains("client_queries_max"),
+        "{rejected}"
     );
     agent.stop().await;
 }

@@ -18,8 +18,8 @@ use herald_base::msgpack::{Reader, Writer};
 use herald_base::task::Tasks;
 use herald_rpc::{Pool, PoolConfig};
 
-use crate::support::agent::LIMIT;
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::agent::TIMEOUT;
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::http::{get, put};
 
 /// Paths whose values depend on the machine or the time: only their keys are compared.
@@ -54,21 +54,27 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
 });
 
 #[tokio::test]
-async fn a_server_and_its_client_agent_answer_as_recorded() {
+async fn server_and_client_respond_as_recorded() {
     let id = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
     // Keeps a busy machine from marking either agent as failed.
-    let patient = "-hcl=gossip_lan { suspicion_mult = 100 }";
+    let slow_suspicion = "-hcl=gossip_lan { suspicion_mult = 100 }";
     let mut cluster = TestCluster::empty();
-    cluster.add(1, &["-bootstrap", "-ui", patient, &id(1)]);
-    let client = cluster.client_with("w1", 2, &["-ui", patient, &id(2)]);
+    cluster.add(1, &["-bootstrap", "-ui", slow_suspicion, &id(1)]);
+    let client = cluster.client_with("w1", 2, &["-ui", slow_suspicion, &id(2)]);
     let server = &cluster.servers[0];
-    fill(server, &client).await;
+    populate(server, &client).await;
 
     let pool = Pool::new(PoolConfig::default(), &Metrics::new(), &Tasks::new());
     let differences = [
-        compare("server.txt", async |path| ask_http(server, path).await).await,
-        compare("client.txt", async |path| ask_http(&client, path).await).await,
-        compare("rpc.txt", async |call| ask_rpc(&pool, server, call).await).await,
+        compare("server.txt", async |path| http_response(server, path).await).await,
+        compare("client.txt", async |path| {
+            http_response(&client, path).await
+        })
+        .await,
+        compare("rpc.txt", async |call| {
+            rpc_response(&pool, server, call).await
+        })
+        .await,
     ];
     assert!(differences.concat().is_empty(), "{}", differences.concat());
 }
@@ -80,12 +86,12 @@ fn vector(name: &str) -> PathBuf {
 }
 
 /// Sends the writes of `fill.txt` to both agents, and waits until the catalog has all of them.
-async fn fill(server: &Server, client: &Server) {
+async fn populate(server: &Server, client: &Server) {
     let has_rows = async |path: &str, count: usize| {
         let rows = client.get(path).await.unwrap_or_default();
         rows.as_array().is_some_and(|rows| rows.len() == count)
     };
-    within(async || has_rows("/v1/health/state/passing", 2).await).await;
+    wait_until(async || has_rows("/v1/health/state/passing", 2).await).await;
     for line in fs::read_to_string(vector("fill.txt")).unwrap().lines() {
         let (path, body) = line.split_once(' ').unwrap();
         for agent in [client, server] {
@@ -93,7 +99,7 @@ async fn fill(server: &Server, client: &Server) {
             assert_eq!(reply.status, 200, "{line}: {}", reply.text());
         }
     }
-    within(async || {
+    wait_until(async || {
         has_rows("/v1/health/checks/own", 2).await
             && has_rows("/v1/catalog/nodes?node-meta=consul-network-segment:", 2).await
             && has_rows("/v1/coordinate/node/b", 1).await
@@ -102,28 +108,28 @@ async fn fill(server: &Server, client: &Server) {
 }
 
 /// Sends each request in a file, and returns a diff against the recorded responses.
-async fn compare(file: &str, ask: impl AsyncFn(&str) -> String) -> String {
+async fn compare(file: &str, send: impl AsyncFn(&str) -> String) -> String {
     let recorded = fs::read_to_string(vector(file)).unwrap();
     let lines: Vec<_> = recorded.lines().collect();
-    let (mut answers, mut differences) = (String::new(), String::new());
+    let (mut responses, mut differences) = (String::new(), String::new());
     for pair in lines.chunks(2) {
         let (request, expected) = (pair[0].strip_prefix("> ").unwrap(), pair[1]);
-        let mut answer = ask(request).await.replace('\n', "\\n");
+        let mut response = send(request).await.replace('\n', "\\n");
         for (pattern, mask) in &*MASKS {
-            answer = pattern.replace_all(&answer, *mask).into_owned();
+            response = pattern.replace_all(&response, *mask).into_owned();
         }
-        writeln!(answers, "> {request}\n{answer}").unwrap();
-        if answer != expected {
-            writeln!(differences, "{file}: {request}\n- {expected}\n+ {answer}").unwrap();
+        writeln!(responses, "> {request}\n{response}").unwrap();
+        if response != expected {
+            writeln!(differences, "{file}: {request}\n- {expected}\n+ {response}").unwrap();
         }
     }
     if std::env::var_os("HERALD_RECORD").is_some() {
-        fs::write(vector(file), answers).unwrap();
+        fs::write(vector(file), responses).unwrap();
     }
     differences
 }
 
-async fn ask_http(agent: &Server, path: &str) -> String {
+async fn http_response(agent: &Server, path: &str) -> String {
     let reply = get((agent.ip, 8500).into(), path).await;
     let headers = reply.headers.iter();
     let mut headers: Vec<_> = headers
@@ -145,58 +151,59 @@ async fn ask_http(agent: &Server, path: &str) -> String {
 }
 
 /// Makes the RPC call written as `Method {JSON}`, and formats its response.
-async fn ask_rpc(pool: &Pool, server: &Server, call: &str) -> String {
+async fn rpc_response(pool: &Pool, server: &Server, call: &str) -> String {
     let (method, request) = call.split_once(' ').unwrap();
     let mut body = Vec::new();
-    pack(
+    write_msgpack(
         &serde_json::from_str(request).unwrap(),
         &mut Writer::old(&mut body),
     );
-    let deadline = herald_base::clock::now() + LIMIT;
+    let deadline = herald_base::clock::now() + TIMEOUT;
     match pool
         .call((server.ip, 8300).into(), method, &body, deadline)
         .await
     {
-        Ok(answer) => show(&mut Reader::new(&answer)),
+        Ok(response) => format_msgpack(&mut Reader::new(&response)),
         Err(error) => error.to_string(),
     }
 }
 
-fn pack(value: &Value, writer: &mut Writer<'_>) {
+fn write_msgpack(value: &Value, writer: &mut Writer<'_>) {
     match value {
         Value::Null => writer.nil(),
         Value::Bool(value) => writer.boolean(*value),
         Value::Number(number) => writer.signed(number.as_i64().unwrap()),
-        Value::String(text) => writer.text(text),
+        Value::String(text) => writer.string(text),
         Value::Array(items) => {
             writer.array(items.len());
             for item in items {
-                pack(item, writer);
+                write_msgpack(item, writer);
             }
         }
         Value::Object(pairs) => {
             writer.map(pairs.len());
             for (key, value) in pairs {
-                writer.text(key);
-                pack(value, writer);
+                writer.string(key);
+                write_msgpack(value, writer);
             }
         }
     }
 }
 
 /// Formats a msgpack value like JSON, with keys in wire order.
-fn show(reader: &mut Reader<'_>) -> String {
-    match reader.rest()[0] {
+fn format_msgpack(reader: &mut Reader<'_>) -> String {
+    match reader.remaining()[0] {
         0xc0 if reader.nil() => "null".to_owned(),
         0xc2 | 0xc3 => reader.boolean().unwrap().to_string(),
         0xcb => format!("{:?}", reader.float().unwrap()),
-        0xa0..=0xbf | 0xda | 0xdb => format!("{:?}", reader.text().unwrap()),
+        0xa0..=0xbf | 0xda | 0xdb => format!("{:?}", reader.string().unwrap()),
         0x90..=0x9f | 0xdc | 0xdd => {
-            let items = (0..reader.array().unwrap()).map(|_| show(reader));
+            let items = (0..reader.array().unwrap()).map(|_| format_msgpack(reader));
             format!("[{}]", items.collect::<Vec<_>>().join(","))
         }
         0x80..=0x8f | 0xde | 0xdf => {
-            let pairs = (0..reader.map().unwrap()).map(|_| show(reader) + ":" + &show(reader));
+            let pairs = (0..reader.map().unwrap())
+                .map(|_| format_msgpack(reader) + ":" + &format_msgpack(reader));
             format!("{{{}}}", pairs.collect::<Vec<_>>().join(","))
         }
         _ => reader.signed::<i64>().unwrap().to_string(),

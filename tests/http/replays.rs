@@ -12,16 +12,16 @@ use crate::support::agent::TestAgent;
 use crate::support::http::{Reply, get, put};
 
 /// A blocking query in flight.
-type Waiting = tokio::task::JoinHandle<Reply>;
+type BlockingQuery = tokio::task::JoinHandle<Reply>;
 
 /// Starts a blocking query in the background. Any later change has a higher index than the query's,
 /// so it does not matter which of the two arrives first.
-fn watch(address: SocketAddr, path: String) -> Waiting {
+fn watch(address: SocketAddr, path: String) -> BlockingQuery {
     #[expect(clippy::disallowed_methods, reason = "the test itself awaits it")]
     tokio::spawn(async move { get(address, &path).await })
 }
 
-async fn woken(waiting: Waiting) -> Reply {
+async fn await_wakeup(waiting: BlockingQuery) -> Reply {
     let answer = tokio::time::timeout(Duration::from_secs(30), waiting).await;
     answer.expect("a change wakes the read").unwrap()
 }
@@ -46,8 +46,8 @@ mod prometheus {
     const WEB: &str = "/v1/health/service/web?stale=&tag=metrics&tag=v1&wait=120000ms";
 
     #[tokio::test]
-    async fn asks_for_the_datacenter_first() {
-        let agent = TestAgent::settled().await;
+    async fn reads_the_datacenter_first() {
+        let agent = TestAgent::start_registered().await;
         let me = get(agent.http_address(), "/v1/agent/self").await.json();
         assert_eq!(me["Config"]["Datacenter"], "dc1");
         agent.stop().await;
@@ -55,12 +55,12 @@ mod prometheus {
 
     #[tokio::test]
     async fn watches_the_list_of_services_and_each_of_them() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let first = get(address, &format!("{SERVICES}&index=0")).await;
         let waiting = watch(address, format!("{SERVICES}&index={}", first.index()));
         agent.register(web("web-1", &["metrics", "v1"])).await;
-        let services = woken(waiting).await;
+        let services = await_wakeup(waiting).await;
         assert!(services.index() > first.index());
         assert_eq!(services.json()["web"], json!(["metrics", "v1"]));
 
@@ -73,7 +73,7 @@ mod prometheus {
         // Only instances with both tags match; a new one wakes the watch.
         let waiting = watch(address, format!("{WEB}&index={}", instances.index()));
         agent.register(web("web-2", &["v1", "metrics", "x"])).await;
-        assert_eq!(ids(&woken(waiting).await), ["web-1", "web-2"]);
+        assert_eq!(ids(&await_wakeup(waiting).await), ["web-1", "web-2"]);
 
         // A service that disappears is dropped from the watched list.
         let before = get(address, SERVICES).await;
@@ -84,9 +84,9 @@ mod prometheus {
         agent
             .put("/v1/agent/service/deregister/web-2", Value::Null)
             .await;
-        let mut after = woken(waiting).await;
+        let mut after = await_wakeup(waiting).await;
         while after.json().get("web").is_some() {
-            after = woken(watch(
+            after = await_wakeup(watch(
                 address,
                 format!("{SERVICES}&index={}", after.index()),
             ))
@@ -96,8 +96,8 @@ mod prometheus {
     }
 
     #[tokio::test]
-    async fn takes_an_equal_index_for_no_change_and_bounds_the_wait() {
-        let agent = TestAgent::settled().await;
+    async fn timed_out_wait_returns_the_same_index_within_its_deadline() {
+        let agent = TestAgent::start_registered().await;
         agent.register(web("web-1", &["metrics", "v1"])).await;
         let path = "/v1/health/service/web?stale=&tag=metrics&tag=v1";
         let first = get(agent.http_address(), path).await;
@@ -114,7 +114,7 @@ mod prometheus {
 
     #[tokio::test]
     async fn parses_last_contact_and_known_leader() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let reply = get(agent.http_address(), SERVICES).await;
         let contact: u64 = reply
             .header("X-Consul-LastContact")
@@ -127,8 +127,8 @@ mod prometheus {
     }
 
     #[tokio::test]
-    async fn selects_by_metadata_of_the_node() {
-        let agent = TestAgent::with(r#"{"node_meta": {"rack": "a"}}"#).await;
+    async fn filters_by_node_meta() {
+        let agent = TestAgent::with_config(r#"{"node_meta": {"rack": "a"}}"#).await;
         let address = agent.http_address();
         agent.register(web("web-1", &[])).await;
         let services = get(address, &format!("{SERVICES}&node-meta=rack:a&index=0")).await;
@@ -147,7 +147,7 @@ mod traefik {
 
     #[tokio::test]
     async fn pairs_catalog_and_health_by_position() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         for (node, id) in [
             ("zoo", "b"),
@@ -189,7 +189,7 @@ mod traefik {
 
     #[tokio::test]
     async fn watches_with_index_and_wait() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         agent.register(web("web-1", &["a"])).await;
         let path = "/v1/health/service/web?stale=&tag=a";
@@ -201,7 +201,7 @@ mod traefik {
         agent
             .put("/v1/agent/check/fail/service:web-1", Value::Null)
             .await;
-        let after = woken(waiting).await.json();
+        let after = await_wakeup(waiting).await.json();
         let failing = after[0]["Checks"].as_array().unwrap().iter();
         let mut failing = failing.filter(|check| check["Status"] == "critical");
         assert_eq!(failing.next().unwrap()["CheckID"], "service:web-1");
@@ -230,8 +230,8 @@ mod spring_cloud {
     }
 
     #[tokio::test]
-    async fn registers_with_nulls_and_keeps_the_heart_beating() {
-        let agent = TestAgent::settled().await;
+    async fn registers_with_nulls_and_sends_heartbeats() {
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let mut check = ttl();
         // No release since 1.1 has this key, so it is rejected even when it is null.
@@ -275,7 +275,7 @@ mod spring_cloud {
 
     #[tokio::test]
     async fn registers_an_http_check() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let check = json!({"Interval": "10s", "HTTP": "http://127.0.0.1:9/actuator/health",
             "Header": {"X-Config-Token": ["abc"]}, "Timeout": "5s", "TLSSkipVerify": false,
             "DeregisterCriticalServiceAfter": "60s"});
@@ -290,7 +290,7 @@ mod spring_cloud {
 
     #[tokio::test]
     async fn sets_and_reads_a_status_through_maintenance() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let mut check = ttl();
         check.as_object_mut().unwrap().remove("Script");
@@ -313,7 +313,7 @@ mod spring_cloud {
 
     #[tokio::test]
     async fn watches_the_catalog_each_second() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         // No index in the first round, whole seconds in all.
         let first = get(address, "/v1/catalog/services?wait=2s&token=").await;
@@ -327,7 +327,7 @@ mod spring_cloud {
             ),
         );
         agent.register(web("web-1", &[])).await;
-        assert!(woken(waiting).await.json().get("web").is_some());
+        assert!(await_wakeup(waiting).await.json().get("web").is_some());
         let leader = get(address, "/v1/status/leader").await.json();
         assert!(leader.as_str().unwrap().parse::<SocketAddr>().is_ok());
         let me = get(address, "/v1/agent/self").await.json();
@@ -341,8 +341,8 @@ mod consul_template {
     use super::*;
 
     #[tokio::test]
-    async fn asks_for_passing_instances_and_follows_them() {
-        let agent = TestAgent::settled().await;
+    async fn watches_passing_instances() {
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         agent.register(web("web-1", &["a"])).await;
         let path = "/v1/health/service/web?passing=1&stale=&tag=a&near=_agent&dc=dc1";
@@ -362,13 +362,13 @@ mod consul_template {
         agent
             .put("/v1/agent/check/warn/service:web-1", Value::Null)
             .await;
-        assert!(ids(&woken(waiting).await).is_empty());
+        assert!(ids(&await_wakeup(waiting).await).is_empty());
         agent.stop().await;
     }
 
     #[tokio::test]
-    async fn starts_again_when_the_index_goes_back() {
-        let agent = TestAgent::settled().await;
+    async fn restarts_when_the_index_goes_backwards() {
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let current = get(address, "/v1/catalog/nodes?stale=").await;
         let ahead = current.index() + 1_000;
@@ -384,7 +384,7 @@ mod consul_template {
 
     #[tokio::test]
     async fn reads_nodes_datacenters_and_itself() {
-        let agent = TestAgent::settled().await;
+        let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let nodes = get(address, "/v1/catalog/nodes?stale=&near=_agent").await;
         assert_eq!(nodes.json()[0]["Node"], "n1");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use herald_client::Transport;
-use herald_client::dns::{Answer, Question, ask};
+use herald_client::dns::{Answer, Question, send_query};
 use herald_testkit::{Directory, Process};
 
 use crate::cli::{Finished, command, finish, program};
@@ -23,7 +23,7 @@ pub(super) const PORT: u16 = 8301;
 
 /// Returns the gossip timers of all agents here: those of `serf agent -profile=local`, so that
 /// failures are detected within seconds.
-fn gossip() -> Value {
+fn gossip_timers() -> Value {
     json!({
         "gossip_interval": "100ms", "gossip_nodes": 3, "retransmit_mult": 2,
         "probe_interval": "1s", "probe_timeout": "200ms", "suspicion_mult": 3
@@ -44,7 +44,7 @@ pub(super) trait Agent {
 }
 
 /// Waits at most 30 s until `agent` sees `name` with this status.
-pub(super) async fn sees(agent: &impl Agent, name: &str, status: &str) {
+pub(super) async fn wait_for_status(agent: &impl Agent, name: &str, status: &str) {
     let waited = tokio::time::timeout(Duration::from_secs(30), async {
         loop {
             if agent
@@ -59,26 +59,26 @@ pub(super) async fn sees(agent: &impl Agent, name: &str, status: &str) {
         }
     });
     let in_time = waited.await.is_ok();
-    let have = agent.statuses().await;
-    assert!(in_time, "{name} is not {status} but {have:?}");
+    let actual = agent.statuses().await;
+    assert!(in_time, "{name} is not {status} but {actual:?}");
 }
 
 /// Waits at most 30 s until `agent` no longer knows `name`.
-pub(super) async fn forgets(agent: &impl Agent, name: &str) {
+pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
     let waited = tokio::time::timeout(Duration::from_secs(30), async {
         while agent.statuses().await.contains_key(name) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
     let in_time = waited.await.is_ok();
-    let have = agent.statuses().await;
-    assert!(in_time, "{name} is still known: {have:?}");
+    let actual = agent.statuses().await;
+    assert!(in_time, "{name} is still known: {actual:?}");
 }
 
 /// Waits at most 30 s until `agent` has persisted `name`, so that it rejoins that member after
 /// `kill -9`. Consul and serf flush their snapshot only on a later write, which events fired at
 /// `herald` provoke.
-pub(super) async fn remembers(agent: &impl Agent, name: &str, herald: &HttpAgent) {
+pub(super) async fn wait_until_persisted(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
     let waited = tokio::time::timeout(Duration::from_secs(30), async {
         while !std::fs::read_to_string(agent.snapshot()).is_ok_and(|text| text.contains(&line)) {
@@ -107,16 +107,22 @@ pub(super) enum Role {
 
 impl HttpAgent {
     /// Starts a herald agent.
-    pub(super) async fn herald(name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
-        Self::start(program(), name, address, role, more).await
+    pub(super) async fn herald(name: &str, address: Ipv4Addr, role: Role, extra: Value) -> Self {
+        Self::start(program(), name, address, role, extra).await
     }
 
     /// Starts a Consul agent.
-    pub(super) async fn consul(name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
-        Self::start(&consul(), name, address, role, more).await
+    pub(super) async fn consul(name: &str, address: Ipv4Addr, role: Role, extra: Value) -> Self {
+        Self::start(&consul(), name, address, role, extra).await
     }
 
-    async fn start(program: &Path, name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
+    async fn start(
+        program: &Path,
+        name: &str,
+        address: Ipv4Addr,
+        role: Role,
+        extra: Value,
+    ) -> Self {
         let directory = Directory::new();
         let mut config = json!({
             "node_name": name,
@@ -124,14 +130,14 @@ impl HttpAgent {
             "client_addr": address.to_string(),
             "data_dir": directory.0.join("data"),
             "log_level": "debug",
-            "gossip_lan": gossip(),
-            "gossip_wan": gossip(),
+            "gossip_lan": gossip_timers(),
+            "gossip_wan": gossip_timers(),
         });
         if role == Role::Server {
             config["server"] = json!(true);
             config["bootstrap_expect"] = json!(1);
         }
-        for (key, value) in more.as_object().unwrap() {
+        for (key, value) in extra.as_object().unwrap() {
             config[key] = value.clone();
         }
         let file = directory.write("agent.json", &config.to_string());
@@ -142,17 +148,17 @@ impl HttpAgent {
             address,
             program: program.to_owned(),
         };
-        agent.answers().await;
+        agent.wait_until_ready().await;
         agent
     }
 
     /// Restarts the agent after it has exited.
     pub(super) async fn restart(&mut self) {
         self.process.restart().unwrap();
-        self.answers().await;
+        self.wait_until_ready().await;
     }
 
-    async fn answers(&self) {
+    async fn wait_until_ready(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while tokio::net::TcpStream::connect(self.http()).await.is_err() {
                 assert!(self.process.is_running(), "the agent has exited");
@@ -181,11 +187,11 @@ impl HttpAgent {
     }
 
     /// Sends the DNS query `NAME TYPE`.
-    pub(super) async fn ask(&self, question: &str) -> Answer {
+    pub(super) async fn query(&self, question: &str) -> Answer {
         let question: Question = question.parse().expect("the test's query is well-formed");
         let server = (self.address, 8600).into();
         let question = question.with_edns(1232);
-        let answer = ask(server, Transport::Udp, &question, Duration::from_secs(10)).await;
+        let answer = send_query(server, Transport::Udp, &question, Duration::from_secs(10)).await;
         answer.expect("every question is answered")
     }
 
@@ -209,7 +215,7 @@ impl HttpAgent {
     }
 
     /// Waits until the agent reports a leader, which in these tests is the agent itself.
-    pub(super) async fn leads(&self) {
+    pub(super) async fn wait_for_leader(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while self.get("/v1/status/leader").await.text().len() < 5 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -255,7 +261,7 @@ pub(super) struct SerfAgent {
 }
 
 impl SerfAgent {
-    pub(super) async fn start(name: &str, address: Ipv4Addr, more: &[&str]) -> Self {
+    pub(super) async fn start(name: &str, address: Ipv4Addr, extra: &[&str]) -> Self {
         let directory = Directory::new();
         let mut arguments = vec![
             "agent".to_owned(),
@@ -265,23 +271,23 @@ impl SerfAgent {
             format!("-rpc-addr={address}:7373"),
             "-snapshot=snapshot".to_owned(),
         ];
-        arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
+        arguments.extend(extra.iter().map(|argument| (*argument).to_owned()));
         let agent = Self {
             process: start_in(&directory, SERF.as_ref(), &arguments),
             directory,
             address,
         };
-        agent.answers().await;
+        agent.wait_until_ready().await;
         agent
     }
 
     /// Restarts the agent after it has exited.
     pub(super) async fn restart(&mut self) {
         self.process.restart().unwrap();
-        self.answers().await;
+        self.wait_until_ready().await;
     }
 
-    async fn answers(&self) {
+    async fn wait_until_ready(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while self.run(&["members"], &[]).await.code != 0 {
                 assert!(self.process.is_running(), "the agent has exited");
@@ -293,13 +299,13 @@ impl SerfAgent {
 
     /// Runs a serf command against the agent. The second list holds arguments that need not be
     /// UTF-8.
-    pub(super) async fn run(&self, arguments: &[&str], more: &[&OsStr]) -> Finished {
+    pub(super) async fn run(&self, arguments: &[&str], extra: &[&OsStr]) -> Finished {
         let (name, flags) = arguments.split_first().unwrap();
         let mut command = command(SERF.as_ref(), &[name]);
         command
             .arg(format!("-rpc-addr={}:7373", self.address))
             .args(flags)
-            .args(more);
+            .args(extra);
         finish(command).await
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::agents::{HttpAgent, Role, sees};
+use super::agents::{HttpAgent, Role, wait_for_status};
 use crate::http::console::instance;
 use crate::support::eventually;
 use crate::support::http::Reply;
@@ -11,20 +11,22 @@ use crate::support::loopback;
 /// Starts a Consul server and a herald client agent that has joined it.
 async fn pair() -> (HttpAgent, HttpAgent) {
     let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
-    server.leads().await;
+    server.wait_for_leader().await;
     let client = HttpAgent::herald("h", loopback(2), Role::Client, json!({"ui": true})).await;
     let joined = client.join(server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
-    sees(&server, "h", "alive").await;
+    wait_for_status(&server, "h", "alive").await;
     eventually(async || client.get("/v1/catalog/node/h").await.status == 200).await;
     (server, client)
 }
 
 /// Removes service mesh fields and empty values, so that herald's and Consul's rows can be
 /// compared.
-fn common(mut value: Value) -> Value {
+fn normalised(mut value: Value) -> Value {
     match &mut value {
-        Value::Array(rows) => rows.iter_mut().for_each(|row| *row = common(row.take())),
+        Value::Array(rows) => rows
+            .iter_mut()
+            .for_each(|row| *row = normalised(row.take())),
         Value::Object(fields) => {
             for name in [
                 "Proxy",
@@ -36,7 +38,7 @@ fn common(mut value: Value) -> Value {
                 fields.remove(name);
             }
             fields.retain(|_, value| {
-                *value = common(value.take());
+                *value = normalised(value.take());
                 // Emptiness has several representations.
                 !(value.is_null() || *value == json!({}) || *value == json!([]))
             });
@@ -46,14 +48,14 @@ fn common(mut value: Value) -> Value {
     value
 }
 
-async fn both(server: &HttpAgent, client: &HttpAgent, path: &str) -> (Reply, Reply) {
+async fn get_from_both(server: &HttpAgent, client: &HttpAgent, path: &str) -> (Reply, Reply) {
     let path = format!("/v1/{path}");
     (server.get(&path).await, client.get(&path).await)
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn what_a_herald_client_registers_is_found_through_a_consul_server() {
+async fn herald_client_registrations_reach_a_consul_server() {
     let (server, client) = pair().await;
     let service = json!({
         "Name": "web", "Port": 80, "Tags": ["a"], "Meta": {"k": "v"}, "Check": {"TTL": "1h"}
@@ -85,8 +87,8 @@ async fn what_a_herald_client_registers_is_found_through_a_consul_server() {
         "status/peers",
     ] {
         eventually(async || {
-            let (expected, found) = both(&server, &client, path).await;
-            let equal = common(expected.json()) == common(found.json())
+            let (expected, found) = get_from_both(&server, &client, path).await;
+            let equal = normalised(expected.json()) == normalised(found.json())
                 && expected.header("X-Consul-Index") == found.header("X-Consul-Index");
             if !equal {
                 eprintln!("{path}: {}\n{}", expected.text(), found.text());
@@ -107,7 +109,7 @@ async fn what_a_herald_client_registers_is_found_through_a_consul_server() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
+async fn herald_client_blocks_on_a_consul_server_and_forwards_its_errors() {
     let (server, client) = pair().await;
     let first = client.get("/v1/health/service/db").await;
     let path = format!("/v1/health/service/db?index={}&wait=60s", first.index());
@@ -130,11 +132,11 @@ async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
         "Node": "x", "Address": "10.0.0.1",
         "Check": {"Name": "lost", "ServiceID": "nothing", "Status": "passing"}
     });
-    let refused = client.put("/v1/catalog/register", &orphan).await;
-    assert_eq!(refused.status, 500);
-    let text = refused.text();
-    let beginning = "rpc error making call: failed inserting check: Missing service registration";
-    assert!(text.starts_with(beginning), "{text}");
+    let rejected = client.put("/v1/catalog/register", &orphan).await;
+    assert_eq!(rejected.status, 500);
+    let text = rejected.text();
+    let prefix = "rpc error making call: failed inserting check: Missing service registration";
+    assert!(text.starts_with(prefix), "{text}");
     let gone = client
         .put("/v1/catalog/deregister", &json!({"Node": "x"}))
         .await;
@@ -144,7 +146,7 @@ async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
+async fn herald_client_filters_rows_where_a_consul_server_cannot() {
     let (server, client) = pair().await;
     let register = async |node: &str, service: &str, status: &str| {
         let body = json!({
@@ -195,7 +197,7 @@ async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn the_data_of_the_console_is_that_of_consul_and_the_overview_is_live() {
+async fn console_data_matches_consul_and_the_overview_is_live() {
     let (server, client) = pair().await;
     let register = async |body| {
         assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
@@ -214,7 +216,7 @@ async fn the_data_of_the_console_is_that_of_consul_and_the_overview_is_live() {
         "node/none",
         "node/",
     ] {
-        let (theirs, ours) = both(&server, &client, &format!("internal/ui/{path}")).await;
+        let (theirs, ours) = get_from_both(&server, &client, &format!("internal/ui/{path}")).await;
         assert_eq!(
             (ours.status, ours.text()),
             (theirs.status, theirs.text()),
@@ -222,8 +224,8 @@ async fn the_data_of_the_console_is_that_of_consul_and_the_overview_is_live() {
         );
     }
     eventually(async || {
-        let (theirs, ours) = both(&server, &client, "internal/ui/nodes").await;
-        common(theirs.json()) == common(ours.json())
+        let (theirs, ours) = get_from_both(&server, &client, "internal/ui/nodes").await;
+        normalised(theirs.json()) == normalised(ours.json())
     })
     .await;
 

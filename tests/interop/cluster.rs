@@ -2,37 +2,37 @@
 
 use serde_json::{Value, json};
 
-use super::agents::{HttpAgent, Role, sees};
-use crate::support::cluster::within;
+use super::agents::{HttpAgent, Role, wait_for_status};
+use crate::support::cluster::wait_until;
 use crate::support::loopback;
 
 /// Starts three servers with `bootstrap_expect`, and waits for a leader.
 async fn servers() -> Vec<HttpAgent> {
     let first = loopback(1).to_string();
     let start = async |number: u8| {
-        let more = json!({
+        let extra = json!({
             "bootstrap_expect": 3, "retry_join": [first], "retry_interval": "1s",
             "performance": {"raft_multiplier": 1, "rpc_hold_timeout": "3s"}
         });
         let name = format!("s{number}");
-        HttpAgent::herald(&name, loopback(number), Role::Server, more).await
+        HttpAgent::herald(&name, loopback(number), Role::Server, extra).await
     };
     let servers = vec![start(1).await, start(2).await, start(3).await];
-    leader(&servers.iter().collect::<Vec<_>>()).await;
+    wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
     servers
 }
 
 /// Waits until all servers agree that one of them is the leader, and returns its index.
-async fn leader(servers: &[&HttpAgent]) -> usize {
+async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
     let mut found = None;
-    within(async || {
+    wait_until(async || {
         let mut named = Vec::new();
         for server in servers {
             named.push(server.get("/v1/status/leader").await.json());
         }
         named.dedup();
-        let is_it = |server: &&HttpAgent| named == [json!(format!("{}:8300", server.address))];
-        found = servers.iter().position(is_it);
+        let is_leader = |server: &&HttpAgent| named == [json!(format!("{}:8300", server.address))];
+        found = servers.iter().position(is_leader);
         found.is_some()
     })
     .await;
@@ -50,38 +50,38 @@ async fn services(agent: &HttpAgent) -> Vec<String> {
 }
 
 /// Resolves the addresses of a service through an agent's DNS.
-async fn resolves(agent: &HttpAgent, service: &str) -> Vec<String> {
+async fn resolve(agent: &HttpAgent, service: &str) -> Vec<String> {
     agent
-        .ask(&format!("{service}.service.consul A"))
+        .query(&format!("{service}.service.consul A"))
         .await
         .data()
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_consul_client_carries_on_when_the_leader_of_its_herald_servers_is_killed() {
-    let more = json!({"retry_join": [loopback(1).to_string()], "retry_interval": "1s"});
-    let client = HttpAgent::consul("c", loopback(9), Role::Client, more).await;
+async fn consul_client_survives_the_loss_of_the_herald_leader() {
+    let extra = json!({"retry_join": [loopback(1).to_string()], "retry_interval": "1s"});
+    let client = HttpAgent::consul("c", loopback(9), Role::Client, extra).await;
     let mut servers = servers().await;
-    sees(&client, "s1", "alive").await;
+    wait_for_status(&client, "s1", "alive").await;
     let own = vec![loopback(9).to_string()];
     register(&client, "before").await;
-    within(async || resolves(&client, "before").await == own).await;
+    wait_until(async || resolve(&client, "before").await == own).await;
 
-    let leads = leader(&servers.iter().collect::<Vec<_>>()).await;
-    servers.remove(leads).process.kill().unwrap();
+    let leader_index = wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
+    servers.remove(leader_index).process.kill().unwrap();
     let others: Vec<_> = servers.iter().collect();
     // Earlier registrations remain, and new ones succeed.
     register(&client, "after").await;
-    leader(&others).await;
+    wait_for_leader(&others).await;
     for service in ["before", "after"] {
-        within(async || resolves(&client, service).await == own).await;
+        wait_until(async || resolve(&client, service).await == own).await;
         for server in &others {
-            within(async || resolves(server, service).await == own).await;
+            wait_until(async || resolve(server, service).await == own).await;
         }
     }
     for server in &others {
-        within(async || services(server).await == ["after", "before"]).await;
+        wait_until(async || services(server).await == ["after", "before"]).await;
     }
     // A blocking query through the client is woken by a later change.
     let seen = client.get("/v1/health/service/later").await;
@@ -92,7 +92,7 @@ async fn a_consul_client_carries_on_when_the_leader_of_its_herald_servers_is_kil
     let gone = client.put("/v1/agent/service/deregister/before", &Value::Null);
     assert_eq!(gone.await.status, 200);
     for server in &others {
-        within(async || services(server).await == ["after", "later"]).await;
+        wait_until(async || services(server).await == ["after", "later"]).await;
     }
 }
 

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 
-use super::agents::{Agent as _, HttpAgent, Role, remembers, sees};
+use super::agents::{Agent as _, HttpAgent, Role, wait_for_status, wait_until_persisted};
 use crate::support::eventually;
 use crate::support::loopback;
 
@@ -23,28 +23,28 @@ const PASSING: (&str, &str) = ("passing", "Agent alive and reachable");
 const CRITICAL: (&str, &str) = ("critical", "Agent not live or unreachable");
 
 /// Waits until a node's `serfHealth` check has this status and output.
-async fn becomes(agent: &HttpAgent, node: &str, (status, output): (&str, &str)) {
+async fn wait_for_serf_health(agent: &HttpAgent, node: &str, (status, output): (&str, &str)) {
     let expected = Some((status.to_owned(), output.to_owned()));
     eventually(async || serf_health(agent, node).await == expected).await;
 }
 
 /// Waits until a Consul client has completed `count` anti-entropy syncs. A client that leaves
 /// earlier may register itself again while leaving, with either kind of server.
-async fn synced(client: &HttpAgent, count: usize) {
+async fn wait_for_sync(client: &HttpAgent, count: usize) {
     let synced = async || client.process.log().matches("Node info in sync").count() >= count;
     eventually(synced).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_consul_client_agent_is_a_node_while_it_lives() {
-    let more = json!({});
-    let mut client = HttpAgent::consul("c", loopback(2), Role::Client, more).await;
+async fn consul_client_is_a_node_of_a_herald_server_while_it_is_alive() {
+    let extra = json!({});
+    let mut client = HttpAgent::consul("c", loopback(2), Role::Client, extra).await;
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, json!({})).await;
     let joined = client.join(herald.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
-    sees(&herald, "c", "alive").await;
-    sees(&client, "h", "alive").await;
+    wait_for_status(&herald, "c", "alive").await;
+    wait_for_status(&client, "h", "alive").await;
     let listed = herald.run(&["members"]).await;
     let row = listed
         .out
@@ -60,37 +60,37 @@ async fn a_consul_client_agent_is_a_node_while_it_lives() {
         "1.8.7",
     ];
     assert_eq!(words[..5], expected, "{row}");
-    becomes(&herald, "c", PASSING).await;
-    synced(&client, 1).await;
+    wait_for_serf_health(&herald, "c", PASSING).await;
+    wait_for_sync(&client, 1).await;
     // The node is critical after a kill, passing after a restart, and removed after a leave.
-    remembers(&client, "h", &herald).await;
+    wait_until_persisted(&client, "h", &herald).await;
     client.process.kill().unwrap();
-    sees(&herald, "c", "failed").await;
-    becomes(&herald, "c", CRITICAL).await;
+    wait_for_status(&herald, "c", "failed").await;
+    wait_for_serf_health(&herald, "c", CRITICAL).await;
     client.restart().await;
-    sees(&herald, "c", "alive").await;
-    becomes(&herald, "c", PASSING).await;
-    synced(&client, 2).await;
+    wait_for_status(&herald, "c", "alive").await;
+    wait_for_serf_health(&herald, "c", PASSING).await;
+    wait_for_sync(&client, 2).await;
     let left = client.run(&["leave"]).await;
     assert_eq!(left.code, 0, "{}", left.err);
-    sees(&herald, "c", "left").await;
+    wait_for_status(&herald, "c", "left").await;
     eventually(async || !herald.has_node("c").await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
-    let more = json!({});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, more).await;
-    server.leads().await;
+    let extra = json!({});
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
+    server.wait_for_leader().await;
     let mut client = HttpAgent::herald("h", loopback(2), Role::Client, json!({})).await;
-    client.join(server.address).await.is(
+    client.join(server.address).await.assert_output(
         0,
         "Successfully joined cluster by contacting 1 nodes.\n",
         "",
     );
-    sees(&server, "h", "alive").await;
-    becomes(&server, "h", PASSING).await;
+    wait_for_status(&server, "h", "alive").await;
+    wait_for_serf_health(&server, "h", PASSING).await;
     let listed = server.run(&["members"]).await;
     let row = listed
         .out
@@ -109,37 +109,37 @@ async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
         ],
         "{row}"
     );
-    remembers(&client, "s", &client).await;
+    wait_until_persisted(&client, "s", &client).await;
     client.process.kill().unwrap();
-    sees(&server, "h", "failed").await;
+    wait_for_status(&server, "h", "failed").await;
     client.restart().await;
-    sees(&server, "h", "alive").await;
+    wait_for_status(&server, "h", "alive").await;
     client
         .run(&["leave"])
         .await
-        .is(0, "Graceful leave complete\n", "");
-    sees(&server, "h", "left").await;
+        .assert_output(0, "Graceful leave complete\n", "");
+    wait_for_status(&server, "h", "left").await;
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
-    let more = json!({});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, more).await;
-    server.leads().await;
+    let extra = json!({});
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
+    server.wait_for_leader().await;
     let client = HttpAgent::consul("c", loopback(2), Role::Client, json!({}));
     let client = client.await;
     assert_eq!(client.join(server.address).await.code, 0);
-    sees(&client, "s", "alive").await;
+    wait_for_status(&client, "s", "alive").await;
     let herald = HttpAgent::herald("h", loopback(3), Role::Server, json!({})).await;
     // The join fails both through the server and through one of its clients.
     for target in [server.address, client.address] {
-        let refused = herald.join(target).await;
-        assert_eq!(refused.code, 1, "{}", refused.out);
+        let rejected = herald.join(target).await;
+        assert_eq!(rejected.code, 1, "{}", rejected.out);
         assert!(
-            refused.err.contains("'s'"),
+            rejected.err.contains("'s'"),
             "the member is named: {}",
-            refused.err
+            rejected.err
         );
     }
     assert_eq!(herald.statuses().await.len(), 1);
@@ -150,22 +150,22 @@ async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_consul_server_that_joins_a_herald_pool_is_refused() {
-    let more = json!({});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, more).await;
-    server.leads().await;
+async fn consul_server_that_joins_a_herald_pool_is_rejected() {
+    let extra = json!({});
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
+    server.wait_for_leader().await;
     let herald = HttpAgent::herald("h", loopback(2), Role::Server, json!({})).await;
     let client = HttpAgent::herald("c", loopback(3), Role::Client, json!({})).await;
     assert_eq!(client.join(herald.address).await.code, 0);
-    sees(&herald, "c", "alive").await;
+    wait_for_status(&herald, "c", "alive").await;
     let _ = server.join(herald.address).await;
     // The rejection is counted and logged, and no member has left because of it.
     eventually(async || {
-        let figures = herald
+        let metrics = herald
             .get("/v1/agent/metrics?format=prometheus")
             .await
             .text();
-        figures
+        metrics
             .lines()
             .any(|line| line.starts_with("herald_gossip_refused") && !line.ends_with(" 0"))
     })

@@ -2,15 +2,15 @@
 
 use serde_json::json;
 
-use super::agents::{HttpAgent, Role, sees};
+use super::agents::{HttpAgent, Role, wait_for_status};
 use crate::support::eventually;
 use crate::support::loopback;
 
 /// Runs `exec` from each binary on both agents, and compares their `watch` output for keys.
-async fn work_together(server: &HttpAgent, client: &HttpAgent) {
-    server.leads().await;
+async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAgent) {
+    server.wait_for_leader().await;
     assert_eq!(client.join(server.address).await.code, 0);
-    sees(server, "c", "alive").await;
+    wait_for_status(server, "c", "alive").await;
     for node in ["s", "c"] {
         // A session needs the check of its node.
         let path = format!("/v1/health/node/{node}");
@@ -42,24 +42,24 @@ async fn work_together(server: &HttpAgent, client: &HttpAgent) {
         server
             .run(&watch)
             .await
-            .is(0, &client.run(&watch).await.out, "");
+            .assert_output(0, &client.run(&watch).await.out, "");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn with_a_server_of_herald_and_a_client_agent_of_consul() {
-    let more = json!({"disable_remote_exec": false});
-    let client = HttpAgent::consul("c", loopback(2), Role::Client, more.clone()).await;
-    let server = HttpAgent::herald("s", loopback(1), Role::Server, more).await;
-    work_together(&server, &client).await;
+async fn exec_and_watch_work_with_a_herald_server_and_a_consul_client() {
+    let extra = json!({"disable_remote_exec": false});
+    let client = HttpAgent::consul("c", loopback(2), Role::Client, extra.clone()).await;
+    let server = HttpAgent::herald("s", loopback(1), Role::Server, extra).await;
+    assert_exec_and_watch_interoperate(&server, &client).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn with_a_server_of_consul_and_a_client_agent_of_herald() {
-    let more = json!({"disable_remote_exec": false});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, more.clone()).await;
-    let client = HttpAgent::herald("c", loopback(2), Role::Client, more).await;
-    work_together(&server, &client).await;
+async fn exec_and_watch_work_with_a_consul_server_and_a_herald_client() {
+    let extra = json!({"disable_remote_exec": false});
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra.clone()).await;
+    let client = HttpAgent::herald("c", loopback(2), Role::Client, extra).await;
+    assert_exec_and_watch_interoperate(&server, &client).await;
 }

@@ -39,7 +39,7 @@ const TEXTS: [&str; 16] = [
 /// Set `GO` to compare with another release, and `SEED` for other expressions.
 #[test]
 #[ignore = "needs Go"]
-fn generated_expressions_are_accepted_and_matched_as_by_go() {
+fn generated_expressions_behave_as_in_go() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut random, tokens) = (
         SmallRng::seed_from_u64(seed),

@@ -14,25 +14,25 @@ use herald_base::tls::{Tls, TlsConfig};
 use herald_rpc::{CallError, Pool, PoolConfig};
 
 use super::agents::{HttpAgent, Role};
-use crate::support::front::Authority;
 use crate::support::loopback;
+use crate::support::proxy::TestCa;
 
 /// The RPC port.
 const PORT: u16 = 8300;
 /// The server name in certificates.
 const NAME: &str = "server.dc1.consul";
 
-type Called = Result<Vec<u8>, CallError>;
+type CallResult = Result<Vec<u8>, CallError>;
 
 /// A server and a connection pool that calls it.
-struct Served {
+struct Fixture {
     server: HttpAgent,
     address: SocketAddr,
     pool: Pool,
     _tasks: Tasks,
 }
 
-impl Served {
+impl Fixture {
     fn new(server: HttpAgent, config: PoolConfig) -> Self {
         let tasks = Tasks::new();
         Self {
@@ -43,7 +43,7 @@ impl Served {
         }
     }
 
-    async fn call(&self, method: &str, request: &Value) -> Called {
+    async fn call(&self, method: &str, request: &Value) -> CallResult {
         let deadline = clock::now() + Duration::from_secs(60);
         let pool = &self.pool;
         pool.call(self.address, method, &encode(request), deadline)
@@ -51,18 +51,18 @@ impl Served {
     }
 
     /// Like `call`, but spawns the call into `calls`.
-    fn begin(&self, calls: &mut JoinSet<Called>, method: &'static str, request: &Value) {
+    fn spawn_call(&self, calls: &mut JoinSet<CallResult>, method: &'static str, request: &Value) {
         let (pool, server, body) = (self.pool.clone(), self.address, encode(request));
         let deadline = clock::now() + Duration::from_secs(60);
         calls.spawn(async move { pool.call(server, method, &body, deadline).await });
     }
 
     /// Waits until the server is the leader.
-    async fn leads(&self) {
+    async fn wait_for_leader(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             loop {
-                let called = self.call("Status.Leader", &json!({})).await;
-                if called.is_ok_and(|leader| text(&leader) == self.address.to_string()) {
+                let result = self.call("Status.Leader", &json!({})).await;
+                if result.is_ok_and(|leader| text(&leader) == self.address.to_string()) {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -88,8 +88,8 @@ impl Served {
 
     /// Returns the index and the number of instances of `web`.
     async fn web(&self) -> (u64, usize) {
-        let answer = self.call("Health.ServiceNodes", &query(0)).await;
-        instances(&answer.unwrap())
+        let response = self.call("Health.ServiceNodes", &query(0)).await;
+        instances(&response.unwrap())
     }
 }
 
@@ -101,9 +101,9 @@ fn query(index: u64) -> Value {
     })
 }
 
-fn instances(answer: &[u8]) -> (u64, usize) {
-    let index = Reader::new(field(answer, "Index")).unsigned().unwrap();
-    let nodes = Reader::new(field(answer, "Nodes")).array().unwrap();
+fn instances(response: &[u8]) -> (u64, usize) {
+    let index = Reader::new(field(response, "Index")).unsigned().unwrap();
+    let nodes = Reader::new(field(response, "Nodes")).array().unwrap();
     (index, nodes)
 }
 
@@ -111,7 +111,7 @@ fn instances(answer: &[u8]) -> (u64, usize) {
 fn field<'a>(map: &'a [u8], name: &str) -> &'a [u8] {
     let mut reader = Reader::new(map);
     for _ in 0..reader.map().unwrap() {
-        let key = reader.text().unwrap();
+        let key = reader.string().unwrap();
         let value = reader.raw().unwrap();
         if key == name {
             return value;
@@ -121,13 +121,13 @@ fn field<'a>(map: &'a [u8], name: &str) -> &'a [u8] {
 }
 
 fn text(value: &[u8]) -> String {
-    Reader::new(value).text().unwrap().to_owned()
+    Reader::new(value).string().unwrap().to_owned()
 }
 
 fn encode(request: &Value) -> Vec<u8> {
-    let mut octets = Vec::new();
-    write(&mut Writer::old(&mut octets), request);
-    octets
+    let mut bytes = Vec::new();
+    write(&mut Writer::old(&mut bytes), request);
+    bytes
 }
 
 fn write(writer: &mut Writer<'_>, value: &Value) {
@@ -135,7 +135,7 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
         Value::Null => writer.nil(),
         Value::Bool(value) => writer.boolean(*value),
         Value::Number(value) => writer.unsigned(value.as_u64().unwrap()),
-        Value::String(value) => writer.text(value),
+        Value::String(value) => writer.string(value),
         Value::Array(values) => {
             writer.array(values.len());
             for value in values {
@@ -145,7 +145,7 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
         Value::Object(fields) => {
             writer.map(fields.len());
             for (name, value) in fields {
-                writer.text(name);
+                writer.string(name);
                 write(writer, value);
             }
         }
@@ -153,58 +153,58 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
 }
 
 /// Starts a herald and a Consul server, each a leader with its own connection pool.
-async fn servers(config: PoolConfig, more: Value) -> Vec<Served> {
-    let herald = HttpAgent::herald("h", loopback(1), Role::Server, more.clone()).await;
-    let consul = HttpAgent::consul("h", loopback(2), Role::Server, more).await;
+async fn servers(config: PoolConfig, extra: Value) -> Vec<Fixture> {
+    let herald = HttpAgent::herald("h", loopback(1), Role::Server, extra.clone()).await;
+    let consul = HttpAgent::consul("h", loopback(2), Role::Server, extra).await;
     let servers = vec![
-        Served::new(herald, config.clone()),
-        Served::new(consul, config),
+        Fixture::new(herald, config.clone()),
+        Fixture::new(consul, config),
     ];
-    for served in &servers {
-        served.leads().await;
+    for fixture in &servers {
+        fixture.wait_for_leader().await;
     }
     servers
 }
 
 /// Asserts that no call completes within a second.
-async fn assert_waiting(calls: &mut JoinSet<Called>) {
+async fn assert_waiting(calls: &mut JoinSet<CallResult>) {
     let ended = tokio::time::timeout(Duration::from_secs(1), calls.join_next()).await;
     assert!(ended.is_err(), "{ended:?}");
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn servers_of_either_make_answer_calls() {
-    for served in servers(PoolConfig::default(), json!({})).await {
-        let peers = served.call("Status.Peers", &json!({})).await.unwrap();
+async fn herald_and_consul_servers_answer_calls() {
+    for fixture in servers(PoolConfig::default(), json!({})).await {
+        let peers = fixture.call("Status.Peers", &json!({})).await.unwrap();
         let mut peers = Reader::new(&peers);
         assert_eq!(peers.array().unwrap(), 1);
-        assert_eq!(peers.text().unwrap(), served.address.to_string());
-        let pong = served.call("Status.Ping", &json!({})).await.unwrap();
+        assert_eq!(peers.string().unwrap(), fixture.address.to_string());
+        let pong = fixture.call("Status.Ping", &json!({})).await.unwrap();
         assert_eq!(pong, [0x80]);
-        assert_eq!(served.web().await.1, 0);
-        served.register("web1").await;
-        assert_eq!(served.web().await.1, 1);
-        let unknown = served.call("Status.Nope", &json!({})).await.unwrap_err();
+        assert_eq!(fixture.web().await.1, 0);
+        fixture.register("web1").await;
+        assert_eq!(fixture.web().await.1, 1);
+        let unknown = fixture.call("Status.Nope", &json!({})).await.unwrap_err();
         let start = "rpc error making call: rpc: can't find method Status.Nope";
         assert_eq!(unknown.to_string(), start);
         assert!(matches!(unknown, CallError::Remote(_)));
-        served.call("Status.Ping", &json!({})).await.unwrap();
+        fixture.call("Status.Ping", &json!({})).await.unwrap();
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_blocking_query_ends_with_the_change() {
-    for served in servers(PoolConfig::default(), json!({})).await {
-        served.register("web1").await;
-        let (index, _) = served.web().await;
+async fn blocking_query_returns_on_a_change() {
+    for fixture in servers(PoolConfig::default(), json!({})).await {
+        fixture.register("web1").await;
+        let (index, _) = fixture.web().await;
         let mut calls = JoinSet::new();
-        served.begin(&mut calls, "Health.ServiceNodes", &query(index));
+        fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         assert_waiting(&mut calls).await;
-        served.register("web2").await;
-        let answer = calls.join_next().await.unwrap().unwrap().unwrap();
-        let (later, count) = instances(&answer);
+        fixture.register("web2").await;
+        let response = calls.join_next().await.unwrap().unwrap().unwrap();
+        let (later, count) = instances(&response);
         assert!(later > index && count == 2, "{index} {later} {count}");
     }
 }
@@ -212,53 +212,53 @@ async fn a_blocking_query_ends_with_the_change() {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn three_hundred_blocking_queries_share_a_connection() {
-    for served in servers(PoolConfig::default(), json!({})).await {
-        served.register("web1").await;
-        let (index, _) = served.web().await;
+    for fixture in servers(PoolConfig::default(), json!({})).await {
+        fixture.register("web1").await;
+        let (index, _) = fixture.web().await;
         let mut calls = JoinSet::new();
         for _ in 0..300 {
-            served.begin(&mut calls, "Health.ServiceNodes", &query(index));
+            fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         }
         assert_waiting(&mut calls).await;
         // They hold every slot of their pool, so use another one.
-        let other = Served::new(served.server, PoolConfig::default());
+        let other = Fixture::new(fixture.server, PoolConfig::default());
         other.register("web2").await;
-        let answers = calls.join_all().await;
-        assert_eq!(answers.len(), 300);
-        for answer in answers {
-            assert_eq!(instances(&answer.unwrap()).1, 2);
+        let responses = calls.join_all().await;
+        assert_eq!(responses.len(), 300);
+        for response in responses {
+            assert_eq!(instances(&response.unwrap()).1, 2);
         }
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_killed_server_breaks_its_calls_and_is_called_again_once_it_is_back() {
-    for mut served in servers(PoolConfig::default(), json!({})).await {
-        served.register("web1").await;
-        let (index, _) = served.web().await;
+async fn calls_fail_when_the_server_is_killed_and_resume_when_it_returns() {
+    for mut fixture in servers(PoolConfig::default(), json!({})).await {
+        fixture.register("web1").await;
+        let (index, _) = fixture.web().await;
         let mut calls = JoinSet::new();
-        served.begin(&mut calls, "Health.ServiceNodes", &query(index));
+        fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         assert_waiting(&mut calls).await;
-        served.server.process.kill().unwrap();
+        fixture.server.process.kill().unwrap();
         let error = calls.join_next().await.unwrap().unwrap().unwrap_err();
         assert_eq!(error.to_string(), "rpc error making call: EOF");
-        let error = served.call("Status.Ping", &json!({})).await.unwrap_err();
+        let error = fixture.call("Status.Ping", &json!({})).await.unwrap_err();
         let start = "rpc error getting client: failed to get conn: dial tcp";
-        let refused = format!("{start} {}: connect: connection refused", served.address);
+        let refused = format!("{start} {}: connect: connection refused", fixture.address);
         assert_eq!(error.to_string(), refused);
-        served.server.restart().await;
-        served.leads().await;
+        fixture.server.restart().await;
+        fixture.wait_for_leader().await;
         // herald's catalog is in memory.
-        served.register("web1").await;
-        assert_eq!(served.web().await.1, 1);
+        fixture.register("web1").await;
+        assert_eq!(fixture.web().await.1, 1);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_server_is_called_over_tls_if_the_authority_vouches_for_it() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
+async fn tls_calls_succeed_only_with_a_trusted_ca() {
+    let (authority, other_ca) = (TestCa::new(), TestCa::new());
     authority.sign(NAME);
     authority.sign("client");
     let file = |name: &str| authority.path(name);
@@ -274,27 +274,27 @@ async fn a_server_is_called_over_tls_if_the_authority_vouches_for_it() {
         tls: Some(Tls::load(&config, NAME).unwrap()),
         ..PoolConfig::default()
     };
-    let deceived = TlsConfig {
-        ca_file: Some(foreign.path("ca.pem")),
+    let wrong_ca = TlsConfig {
+        ca_file: Some(other_ca.path("ca.pem")),
         ..config
     };
-    let deceived = PoolConfig {
-        tls: Some(Tls::load(&deceived, NAME).unwrap()),
+    let wrong_ca = PoolConfig {
+        tls: Some(Tls::load(&wrong_ca, NAME).unwrap()),
         ..PoolConfig::default()
     };
-    let more = json!({
+    let extra = json!({
         "cert_file": file(&format!("{NAME}.pem")), "key_file": file(&format!("{NAME}.key")),
         "ca_file": file("ca.pem"), "verify_incoming": true, "verify_outgoing": true,
     });
-    for served in servers(strict, more).await {
-        served.register("web1").await;
-        assert_eq!(served.web().await.1, 1);
-        for config in [deceived.clone(), PoolConfig::default()] {
+    for fixture in servers(strict, extra).await {
+        fixture.register("web1").await;
+        assert_eq!(fixture.web().await.1, 1);
+        for config in [wrong_ca.clone(), PoolConfig::default()] {
             let is_secure = config.tls.is_some();
             let other = Pool::new(config, &Metrics::new(), &Tasks::new());
             let deadline = clock::now() + Duration::from_secs(60);
-            let called = other.call(served.address, "Status.Ping", &[0x80], deadline);
-            let error = called.await.unwrap_err();
+            let result = other.call(fixture.address, "Status.Ping", &[0x80], deadline);
+            let error = result.await.unwrap_err();
             // Without TLS, the connection is established before the server closes it.
             let is_refused = matches!(error, CallError::Connect { .. });
             assert_eq!(is_refused, is_secure, "{error}");

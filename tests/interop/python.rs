@@ -14,12 +14,12 @@ use crate::support::agent::TestAgent;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/consul_client.py");
 
-async fn drive(name: &str) {
+async fn run_client_script(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/peers/{name}"));
     assert!(path.join("consul").is_dir(), "run .ci/run install");
     let directory = Directory::new();
     directory.write("test.json", r#"{"encrypt": "AAAAAAAAAAAAAAAAAAAAAA=="}"#);
-    let agent = TestAgent::reading(&directory).await;
+    let agent = TestAgent::with_config_dir(&directory).await;
     let address = agent.http_address();
     let run = Command::new("python3")
         .args([
@@ -44,12 +44,12 @@ async fn drive(name: &str) {
 
 #[tokio::test]
 #[ignore = "needs python-consul"]
-async fn python_consul_finds_what_it_relies_on() {
-    drive("python-consul").await;
+async fn python_consul_is_compatible() {
+    run_client_script("python-consul").await;
 }
 
 #[tokio::test]
 #[ignore = "needs py-consul"]
-async fn py_consul_finds_what_it_relies_on() {
-    drive("py-consul").await;
+async fn py_consul_is_compatible() {
+    run_client_script("py-consul").await;
 }

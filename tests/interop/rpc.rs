@@ -5,24 +5,24 @@
 //! shows with a Consul server: `HERALD_INTEROP_CONTROL=1` substitutes one for herald, and every
 //! test here must then pass too, except `unsupported_methods_fail_immediately`.
 
-mod departures;
+mod blocking;
+mod clean_log;
 mod errors;
+mod events;
 mod keys;
+mod lifecycle;
+mod limits;
 mod queries;
-mod quiet;
 mod reads;
 mod registration;
-mod secure;
-mod tidings;
-mod waiting;
-mod wide;
+mod tls;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::agents::{HttpAgent, Role, sees};
+use super::agents::{HttpAgent, Role, wait_for_status};
 use crate::support::http::Reply;
 use crate::support::loopback;
 
@@ -44,9 +44,9 @@ async fn pair() -> Pair {
 
 /// Like `pair`, with extra configuration for the server and for the agent.
 async fn pair_with(server: Value, agent: Value) -> Pair {
-    let pair = strangers(server, agent).await;
+    let pair = joined_pair(server, agent).await;
     // Wait for the agent's first full sync, which is the only source of its node metadata.
-    within(30, "the agent is in the catalog", async || {
+    wait_within(30, "the agent is in the catalog", async || {
         let node = pair.server.get("/v1/catalog/node/c").await.json();
         node["Node"]["Meta"]["rack"] == "r1"
     })
@@ -55,22 +55,22 @@ async fn pair_with(server: Value, agent: Value) -> Pair {
 }
 
 /// Like `pair_with`, but returns as soon as both are in one pool, without waiting for a sync.
-async fn strangers(server: Value, mut agent: Value) -> Pair {
+async fn joined_pair(server: Value, mut agent: Value) -> Pair {
     agent["node_meta"] = json!({"rack": "r1"});
     let agent = HttpAgent::consul("c", loopback(2), Role::Client, agent).await;
     let server = start_server(loopback(1), server).await;
     join(&agent, server.address).await;
-    sees(&server, "c", "alive").await;
-    sees(&agent, "h", "alive").await;
+    wait_for_status(&server, "c", "alive").await;
+    wait_for_status(&agent, "h", "alive").await;
     Pair { server, agent }
 }
 
-async fn start_server(own: Ipv4Addr, more: Value) -> HttpAgent {
+async fn start_server(own: Ipv4Addr, extra: Value) -> HttpAgent {
     if !is_control() {
-        return HttpAgent::herald("h", own, Role::Server, more).await;
+        return HttpAgent::herald("h", own, Role::Server, extra).await;
     }
-    let server = HttpAgent::consul("h", own, Role::Server, more).await;
-    server.leads().await;
+    let server = HttpAgent::consul("h", own, Role::Server, extra).await;
+    server.wait_for_leader().await;
     server
 }
 
@@ -80,9 +80,9 @@ async fn join(agent: &HttpAgent, address: Ipv4Addr) {
 }
 
 /// Polls `condition` until it returns true, for at most `seconds`.
-async fn within(seconds: u64, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn wait_within(seconds: u64, what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -98,15 +98,15 @@ impl Pair {
     }
 
     /// Sends a PUT without a body to the agent's API, and asserts that it succeeds.
-    async fn tell(&self, path: &str) {
+    async fn put_ok(&self, path: &str) {
         let reply = self.agent.put(path, &Value::Null).await;
         assert_eq!(reply.status, 200, "{path}: {}", reply.text());
     }
 
     /// Waits until the server lists `count` instances of a service for `query`.
-    async fn counts(&self, service: &str, query: &str, count: usize) {
+    async fn wait_for_count(&self, service: &str, query: &str, count: usize) {
         let path = format!("/v1/health/service/{service}?{query}");
-        within(15, &format!("{path} has {count}"), async || {
+        wait_within(15, &format!("{path} has {count}"), async || {
             let rows = self.server.get(&path).await.json();
             rows.as_array().unwrap().len() == count
         })
@@ -115,26 +115,26 @@ impl Pair {
 
     /// Waits until the server's DNS returns exactly these records, in any order. An empty list
     /// means NXDOMAIN.
-    async fn resolves(&self, question: &str, expected: &[&str]) {
-        resolves(&self.server, question, expected).await;
+    async fn wait_for_records(&self, question: &str, expected: &[&str]) {
+        wait_for_records(&self.server, question, expected).await;
     }
 
     /// Waits until the server's DNS returns no records because no instance is eligible. Consul
     /// responds with NXDOMAIN, herald with NODATA.
-    async fn hides(&self, question: &str) {
+    async fn wait_for_no_eligible_instances(&self, question: &str) {
         let code = if is_control() { "NXDomain" } else { "NoError" };
-        answers(&self.server, question, code, &[]).await;
+        wait_for_answer(&self.server, question, code, &[]).await;
     }
 
     /// Waits until both return the same response to a read: status, body, and index if there is
     /// one.
-    async fn agree(&self, path: &str) -> Reply {
-        let limit = herald_base::clock::now() + Duration::from_secs(10);
+    async fn wait_for_same_response(&self, path: &str) -> Reply {
+        let deadline = herald_base::clock::now() + Duration::from_secs(10);
         loop {
             let theirs = self.server.get(path).await;
             let ours = self.agent.get(path).await;
-            if seen(&ours) == seen(&theirs) || herald_base::clock::now() > limit {
-                assert_eq!(seen(&ours), seen(&theirs), "{path}");
+            if comparable(&ours) == comparable(&theirs) || herald_base::clock::now() > deadline {
+                assert_eq!(comparable(&ours), comparable(&theirs), "{path}");
                 return ours;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -143,31 +143,31 @@ impl Pair {
 }
 
 /// Returns the parts of a response that must match.
-fn seen(reply: &Reply) -> (u16, Option<&str>, Value) {
+fn comparable(reply: &Reply) -> (u16, Option<&str>, Value) {
     let body = serde_json::from_slice(&reply.body).unwrap_or_else(|_| json!(reply.text()));
     (reply.status, reply.header("X-Consul-Index"), body)
 }
 
 /// Waits until `agent` returns exactly these records, in any order. An empty list means NXDOMAIN.
-async fn resolves(agent: &HttpAgent, question: &str, expected: &[&str]) {
+async fn wait_for_records(agent: &HttpAgent, question: &str, expected: &[&str]) {
     let code = if expected.is_empty() {
         "NXDomain"
     } else {
         "NoError"
     };
-    answers(agent, question, code, expected).await;
+    wait_for_answer(agent, question, code, expected).await;
 }
 
 /// Waits until `agent` responds with this RCODE and these records.
-async fn answers(agent: &HttpAgent, question: &str, code: &str, expected: &[&str]) {
-    let limit = herald_base::clock::now() + Duration::from_secs(15);
+async fn wait_for_answer(agent: &HttpAgent, question: &str, code: &str, expected: &[&str]) {
+    let deadline = herald_base::clock::now() + Duration::from_secs(15);
     loop {
-        let answer = agent.ask(question).await;
-        let have = (format!("{:?}", answer.code()), answer.data());
-        let fits = have.0 == code && have.1 == expected;
-        if fits || herald_base::clock::now() > limit {
-            assert_eq!(have.0, code, "{question}: {:?}", have.1);
-            assert_eq!(have.1, expected, "{question}");
+        let answer = agent.query(question).await;
+        let actual = (format!("{:?}", answer.code()), answer.data());
+        let is_match = actual.0 == code && actual.1 == expected;
+        if is_match || herald_base::clock::now() > deadline {
+            assert_eq!(actual.0, code, "{question}: {:?}", actual.1);
+            assert_eq!(actual.1, expected, "{question}");
             return;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

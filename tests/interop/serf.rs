@@ -5,22 +5,25 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use serde_json::json;
 
-use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, forgets, remembers, sees};
+use super::agents::{
+    Agent as _, HttpAgent, PORT, Role, SerfAgent, wait_for_status, wait_until_forgotten,
+    wait_until_persisted,
+};
 use crate::support::eventually;
 use crate::support::loopback;
 
 /// Starts a herald server `h` and a serf agent `s` in one pool.
-async fn pair(more: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent) {
+async fn pair(extra: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent) {
     let serf = SerfAgent::start("s", loopback(2), flags).await;
-    let herald = HttpAgent::herald("h", loopback(1), Role::Server, more).await;
+    let herald = HttpAgent::herald("h", loopback(1), Role::Server, extra).await;
     let joined = herald.join(serf.address).await;
-    joined.is(
+    joined.assert_output(
         0,
         "Successfully joined cluster by contacting 1 nodes.\n",
         "",
     );
-    sees(&herald, "s", "alive").await;
-    sees(&serf, "h", "alive").await;
+    wait_for_status(&herald, "s", "alive").await;
+    wait_for_status(&serf, "h", "alive").await;
     (herald, serf)
 }
 
@@ -53,69 +56,72 @@ async fn each_sees_the_other_alive_with_its_tags() {
 #[ignore = "needs serf"]
 async fn a_killed_serf_agent_is_failed_and_comes_back_alive() {
     let (herald, mut serf) = pair(json!({}), &[]).await;
-    remembers(&serf, "h", &herald).await;
+    wait_until_persisted(&serf, "h", &herald).await;
     serf.process.kill().unwrap();
-    sees(&herald, "s", "failed").await;
+    wait_for_status(&herald, "s", "failed").await;
     serf.restart().await;
-    sees(&herald, "s", "alive").await;
-    sees(&serf, "h", "alive").await;
+    wait_for_status(&herald, "s", "alive").await;
+    wait_for_status(&serf, "h", "alive").await;
 }
 
 #[tokio::test]
 #[ignore = "needs serf"]
 async fn a_killed_herald_agent_is_failed_and_comes_back_alive() {
     let (mut herald, serf) = pair(json!({}), &[]).await;
-    remembers(&herald, "s", &herald).await;
+    wait_until_persisted(&herald, "s", &herald).await;
     herald.process.kill().unwrap();
-    sees(&serf, "h", "failed").await;
+    wait_for_status(&serf, "h", "failed").await;
     herald.restart().await;
-    sees(&serf, "h", "alive").await;
-    sees(&herald, "s", "alive").await;
+    wait_for_status(&serf, "h", "alive").await;
+    wait_for_status(&herald, "s", "alive").await;
 }
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn whoever_leaves_has_left_for_the_other() {
+async fn leave_is_seen_by_the_other_side() {
     let (herald, serf) = pair(json!({}), &[]).await;
     let second = SerfAgent::start("t", loopback(3), &[]).await;
     let target = format!("{}:{PORT}", herald.address);
     let joined = second.run(&["join", &target], &[]).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
-    sees(&herald, "t", "alive").await;
+    wait_for_status(&herald, "t", "alive").await;
     assert_eq!(serf.run(&["leave"], &[]).await.code, 0);
-    sees(&herald, "s", "left").await;
+    wait_for_status(&herald, "s", "left").await;
     herald
         .run(&["leave"])
         .await
-        .is(0, "Graceful leave complete\n", "");
-    sees(&second, "h", "left").await;
+        .assert_output(0, "Graceful leave complete\n", "");
+    wait_for_status(&second, "h", "left").await;
 }
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn a_failed_agent_can_be_declared_to_have_left_from_either_side() {
+async fn force_leave_works_from_either_side() {
     let (herald, mut serf) = pair(json!({}), &[]).await;
     let target = format!("-join={}:{PORT}", herald.address);
     let mut second = SerfAgent::start("t", loopback(3), &[&target]).await;
-    sees(&serf, "t", "alive").await;
+    wait_for_status(&serf, "t", "alive").await;
     second.process.kill().unwrap();
-    sees(&serf, "t", "failed").await;
-    sees(&herald, "t", "failed").await;
-    herald.run(&["force-leave", "t"]).await.is(0, "", "");
-    sees(&serf, "t", "left").await;
-    sees(&herald, "t", "left").await;
+    wait_for_status(&serf, "t", "failed").await;
+    wait_for_status(&herald, "t", "failed").await;
+    herald
+        .run(&["force-leave", "t"])
+        .await
+        .assert_output(0, "", "");
+    wait_for_status(&serf, "t", "left").await;
+    wait_for_status(&herald, "t", "left").await;
     // Prune from the other side. The two remaining members need no confirmation to detect a
     // failure.
     let pruned = serf.run(&["force-leave", "-prune", "t"], &[]).await;
     assert_eq!(pruned.code, 0, "{}", pruned.err);
-    forgets(&herald, "t").await;
+    wait_until_forgotten(&herald, "t").await;
     serf.process.kill().unwrap();
-    sees(&herald, "s", "failed").await;
+    wait_for_status(&herald, "s", "failed").await;
     herald
         .run(&["force-leave", "-prune", "s"])
         .await
-        .is(0, "", "");
-    forgets(&herald, "s").await;
+        .assert_output(0, "", "");
+    wait_until_forgotten(&herald, "s").await;
 }
 
 #[tokio::test]
@@ -133,11 +139,11 @@ async fn user_events_go_both_ways() {
     // Consul's event payload: a map in the new msgpack format.
     let mut payload = b"\x84\xa2ID\xd9\x24b54fe110-7af5-cafc-d1fb-afc8ba432b1c".to_vec();
     payload.extend(b"\xa1n\xa7restart\xa1p\xc4\x03now\xa1v\x01");
-    let more = [
+    let extra = [
         OsStr::new("consul:event:restart"),
         OsStr::from_bytes(&payload),
     ];
-    let sent = serf.run(&["event", "-coalesce=false"], &more).await;
+    let sent = serf.run(&["event", "-coalesce=false"], &extra).await;
     assert_eq!(sent.code, 0, "{}", sent.err);
     eventually(async || {
         let events = herald.get("/v1/event/list?name=restart").await.json();
@@ -151,16 +157,16 @@ const KEYS: [&str; 2] = ["AAECAwQFBgcICQoLDA0ODw==", "EBESExQVFhcYGRobHB0eHw=="]
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn an_encrypted_pool_is_joined_with_its_key_only() {
+async fn encrypted_pool_can_be_joined_only_with_its_key() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
     let (herald, serf) = pair(encrypted, &[&flag]).await;
-    for (number, more) in [(3, json!({"encrypt": KEYS[1]})), (4, json!({}))] {
-        let other = HttpAgent::herald("other", loopback(number), Role::Client, more).await;
-        let refused = other.join(serf.address).await;
-        assert_eq!(refused.code, 1, "{}", refused.out);
-        let refused = other.join(herald.address).await;
-        assert_eq!(refused.code, 1, "{}", refused.out);
+    for (number, extra) in [(3, json!({"encrypt": KEYS[1]})), (4, json!({}))] {
+        let other = HttpAgent::herald("other", loopback(number), Role::Client, extra).await;
+        let rejected = other.join(serf.address).await;
+        assert_eq!(rejected.code, 1, "{}", rejected.out);
+        let rejected = other.join(herald.address).await;
+        assert_eq!(rejected.code, 1, "{}", rejected.out);
         assert_eq!(other.statuses().await.len(), 1);
     }
     assert!(!serf.statuses().await.contains_key("other"));

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::agents::{Agent as _, HttpAgent, Role, sees};
+use super::agents::{Agent as _, HttpAgent, Role, wait_for_status};
 use crate::support::eventually;
 use crate::support::loopback;
 
@@ -13,29 +13,29 @@ async fn herald_servers_take_over_from_consul_servers_under_running_clients() {
         HttpAgent::consul(name, loopback(number), role, json!({})).await
     };
     let mut server = start("s", 1, Role::Server).await;
-    server.leads().await;
+    server.wait_for_leader().await;
     let first = start("c1", 2, Role::Client).await;
     let second = start("c2", 3, Role::Client).await;
     for client in [&first, &second] {
         assert_eq!(client.join(server.address).await.code, 0);
     }
-    sees(&first, "c2", "alive").await;
+    wait_for_status(&first, "c2", "alive").await;
     // herald cannot join while the Consul server is alive, but can once it has failed.
     let herald = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     assert_eq!(herald.join(first.address).await.code, 1);
     server.process.kill().unwrap();
-    sees(&first, "s", "failed").await;
-    sees(&second, "s", "failed").await;
-    herald.join(first.address).await.is(
+    wait_for_status(&first, "s", "failed").await;
+    wait_for_status(&second, "s", "failed").await;
+    herald.join(first.address).await.assert_output(
         0,
         "Successfully joined cluster by contacting 1 nodes.\n",
         "",
     );
     for client in [&first, &second] {
-        sees(client, "h", "alive").await;
+        wait_for_status(client, "h", "alive").await;
     }
     for name in ["c1", "c2"] {
-        sees(&herald, name, "alive").await;
+        wait_for_status(&herald, name, "alive").await;
     }
     // The clients are nodes of the new server.
     for name in ["c1", "c2", "h"] {

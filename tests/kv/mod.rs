@@ -18,25 +18,25 @@ pub(crate) async fn send(address: SocketAddr, line: &str, body: &str) -> Reply {
 }
 
 /// Sends a request, and returns the response as `STATUS BODY`.
-pub(crate) async fn said(address: SocketAddr, line: &str, body: &str) -> String {
+pub(crate) async fn status_and_text(address: SocketAddr, line: &str, body: &str) -> String {
     let reply = send(address, line, body).await;
     format!("{} {}", reply.status, reply.text().trim_end())
 }
 
 /// Creates a session and returns its ID.
-pub(crate) async fn session(address: SocketAddr, body: Value) -> String {
+pub(crate) async fn create_session(address: SocketAddr, body: Value) -> String {
     let reply = put(address, "/v1/session/create", &body.to_string()).await;
     reply.json()["ID"].as_str().unwrap().to_owned()
 }
 
 /// Tries to acquire the lock on `key`, and returns whether the session got it.
-pub(crate) async fn acquires(address: SocketAddr, key: &str, session: &str) -> bool {
+pub(crate) async fn try_acquire(address: SocketAddr, key: &str, session: &str) -> bool {
     let reply = send(address, &format!("PUT kv/{key}?acquire={session}"), "").await;
     reply.json() == true
 }
 
 /// Builds a KV operation for a transaction.
-pub(crate) fn on_key(verb: &str, key: &str) -> Value {
+pub(crate) fn kv_op(verb: &str, key: &str) -> Value {
     json!({"KV": {"Verb": verb, "Key": key, "Value": "dg=="}})
 }
 

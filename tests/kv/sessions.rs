@@ -6,21 +6,21 @@ use serde_json::{Value, json};
 
 use herald_base::clock;
 
-use super::{acquires, said, send, session};
+use super::{create_session, send, status_and_text, try_acquire};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
 /// Starts an agent that allows short TTLs, and waits until its node has its check.
 async fn agent(limits: Value) -> TestAgent {
     let config = json!({"session_ttl_min": "100ms", "limits": limits});
-    let agent = TestAgent::with(&config.to_string()).await;
+    let agent = TestAgent::with_config(&config.to_string()).await;
     let at = agent.http_address();
     eventually(async || send(at, "GET health/node/n1", "").await.json()[0].is_object()).await;
     agent
 }
 
 #[tokio::test]
-async fn a_session_has_the_defaults_and_the_forms_that_clients_send() {
+async fn session_create_applies_defaults_and_accepts_client_formats() {
     let agent = agent(json!({})).await;
     let at = agent.http_address();
     let health = json!(["serfHealth"]);
@@ -50,9 +50,9 @@ async fn a_session_has_the_defaults_and_the_forms_that_clients_send() {
             health.clone(),
         ),
     ] {
-        let id = session(at, body.clone()).await.to_uppercase();
-        let shown = send(at, &format!("GET session/info/{id}"), "").await.json();
-        assert_eq!(shown[0][field], expected, "{body}");
+        let id = create_session(at, body.clone()).await.to_uppercase();
+        let info = send(at, &format!("GET session/info/{id}"), "").await.json();
+        assert_eq!(info[0][field], expected, "{body}");
     }
     assert_eq!(send(at, "PUT session/create", "").await.status, 200);
     let listed = send(at, "GET session/node/n1", "").await.json();
@@ -67,7 +67,7 @@ async fn a_session_has_the_defaults_and_the_forms_that_clients_send() {
 }
 
 #[tokio::test]
-async fn a_bad_session_is_refused() {
+async fn invalid_session_is_rejected() {
     let agent = agent(json!({"node_sessions_max": 1})).await;
     let at = agent.http_address();
     agent
@@ -99,7 +99,7 @@ async fn a_bad_session_is_refused() {
             "400 Check 'bad' is in critical state",
         ),
     ] {
-        let found = said(at, "PUT session/create", &body.to_string()).await;
+        let found = status_and_text(at, "PUT session/create", &body.to_string()).await;
         assert!(found.starts_with(expected), "{body}: {found}");
     }
     for (line, expected) in [
@@ -109,32 +109,32 @@ async fn a_bad_session_is_refused() {
         ("PUT session/renew/zz", "404 Session id 'zz' not found"),
         ("PUT session/renew/", "400 Missing session"),
     ] {
-        assert_eq!(said(at, line, "").await, expected);
+        assert_eq!(status_and_text(at, line, "").await, expected);
     }
-    session(at, json!({})).await;
-    let refused = said(at, "PUT session/create", "").await;
+    create_session(at, json!({})).await;
+    let rejected = status_and_text(at, "PUT session/create", "").await;
     assert!(
-        refused.starts_with("429 ") && refused.contains("node_sessions_max"),
-        "{refused}"
+        rejected.starts_with("429 ") && rejected.contains("node_sessions_max"),
+        "{rejected}"
     );
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_session_ends_twice_its_ttl_after_its_last_renewal() {
+async fn session_expires_twice_its_ttl_after_the_last_renewal() {
     let agent = agent(json!({})).await;
     let at = agent.http_address();
-    let lasting = session(at, json!({"TTL": "1h"})).await;
+    let lasting = create_session(at, json!({"TTL": "1h"})).await;
     let listed = send(at, "GET session/list", "").await.json();
     let left = listed[0]["ExpiresIn"].as_str().unwrap();
     assert!(left == "2h0m0s" || left.starts_with("1h59m"), "{left}");
 
-    let id = session(
+    let id = create_session(
         at,
         json!({"TTL": "1500ms", "Behavior": "delete", "LockDelay": "1ms"}),
     )
     .await;
-    assert!(acquires(at, "k", &id).await);
+    assert!(try_acquire(at, "k", &id).await);
     let held = send(at, "GET kv/k", "").await.index();
     let wait = async |time| {
         send(at, &format!("GET kv/k?index={held}&wait={time}"), "")
@@ -148,40 +148,43 @@ async fn a_session_ends_twice_its_ttl_after_its_last_renewal() {
     assert_eq!(wait("15s").await, 404);
     assert!(clock::now() - renewed >= Duration::from_secs(3));
     // A lock-delay of one millisecond does not block the next holder.
-    assert!(acquires(at, "k", &lasting).await);
+    assert!(try_acquire(at, "k", &lasting).await);
     assert_eq!(send(at, &renew, "").await.status, 404);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_lock_delay_begins_when_a_check_ends_the_holder_and_maintenance_ends_nobody() {
+async fn lock_delay_starts_when_a_check_invalidates_the_holder_and_maintenance_does_not() {
     let agent = agent(json!({})).await;
     let at = agent.http_address();
     let check = json!({"TTL": "1h", "Status": "passing"});
     agent.register(json!({"Name": "web", "Check": check})).await;
     eventually(async || send(at, "GET health/checks/web", "").await.json()[0].is_object()).await;
     let body = json!({"ServiceChecks": [{"ID": "service:web"}], "LockDelay": "2s"});
-    let (holder, next) = (session(at, body).await, session(at, json!({})).await);
-    assert!(acquires(at, "k", &holder).await);
+    let (holder, next) = (
+        create_session(at, body).await,
+        create_session(at, json!({})).await,
+    );
+    assert!(try_acquire(at, "k", &holder).await);
     send(at, "PUT agent/maintenance?enable=true", "").await;
     eventually(async || send(at, "GET health/node/n1", "").await.json()[2].is_object()).await;
     let held = send(at, "GET kv/k", "").await;
     assert_eq!(held.json()[0]["Session"], holder);
 
-    let ended = clock::now();
+    let invalidated = clock::now();
     send(at, "PUT agent/service/deregister/web", "").await;
     let freed = send(at, &format!("GET kv/k?index={}", held.index()), "").await;
     assert_eq!(freed.json()[0]["Session"], Value::Null);
-    let refused = send(at, &format!("PUT kv/k?acquire={next}"), "").await;
-    assert_eq!(refused.json(), false);
+    let rejected = send(at, &format!("PUT kv/k?acquire={next}"), "").await;
+    assert_eq!(rejected.json(), false);
     assert!(
-        refused
+        rejected
             .header("X-Herald-Lock-Delay")
             .unwrap()
             .ends_with('s')
     );
-    assert!(acquires(at, "other", &next).await);
-    eventually(async || acquires(at, "k", &next).await).await;
-    assert!(clock::now() - ended >= Duration::from_secs(2));
+    assert!(try_acquire(at, "other", &next).await);
+    eventually(async || try_acquire(at, "k", &next).await).await;
+    assert!(clock::now() - invalidated >= Duration::from_secs(2));
     agent.stop().await;
 }

@@ -2,55 +2,55 @@
 
 use serde_json::{Value, json};
 
-use super::{on_key, said, send, transact};
-use crate::support::parts::Parts;
+use super::{kv_op, send, status_and_text, transact};
+use crate::support::in_process::InProcessApi;
 
-fn on_node(verb: &str, index: u64) -> Value {
+fn node_op(verb: &str, index: u64) -> Value {
     let node = json!({"Node": "x", "Address": "10.0.0.1", "ModifyIndex": index});
     json!({"Node": {"Verb": verb, "Node": node}})
 }
 
-fn on_service(verb: &str, service: &Value) -> Value {
+fn service_op(verb: &str, service: &Value) -> Value {
     json!({"Service": {"Verb": verb, "Node": "x", "Service": service}})
 }
 
-fn on_check(verb: &str) -> Value {
+fn check_op(verb: &str) -> Value {
     json!({"Check": {"Verb": verb, "Check": {"Node": "x", "CheckID": "c", "ServiceID": "s"}}})
 }
 
 #[tokio::test]
 async fn operations_see_each_other_and_share_one_index() {
-    let parts = Parts::start().await;
-    let at = parts.address;
-    let service = on_service("cas", &json!({"ID": "s", "Service": "web"}));
+    let api = InProcessApi::start().await;
+    let at = api.address;
+    let service = service_op("cas", &json!({"ID": "s", "Service": "web"}));
     let keys = [
         ("set", "a/1"),
         ("get-or-empty", "b"),
         ("check-not-exists", "b"),
         ("get-tree", "a/"),
     ];
-    let mut operations = vec![on_node("set", 0), service, on_check("set")];
-    operations.extend(keys.map(|(verb, key)| on_key(verb, key)));
+    let mut operations = vec![node_op("set", 0), service, check_op("set")];
+    operations.extend(keys.map(|(verb, key)| kv_op(verb, key)));
     let results = transact(at, &operations).await.json()["Results"].take();
     let index = send(at, "GET kv/a/1", "").await.index();
-    for (place, kind) in ["Node", "Service", "Check", "KV"].into_iter().enumerate() {
-        assert_eq!(results[place][kind]["ModifyIndex"], index, "{results}");
+    for (position, kind) in ["Node", "Service", "Check", "KV"].into_iter().enumerate() {
+        assert_eq!(results[position][kind]["ModifyIndex"], index, "{results}");
     }
     let values = [3, 4, 5]
-        .map(|place| &results[place]["KV"])
+        .map(|position| &results[position]["KV"])
         .map(|it| (&it["Key"], &it["Value"]));
     assert_eq!(
         json!(values),
         json!([["a/1", null], ["b", null], ["a/1", "dg=="]])
     );
 
-    let read = transact(at, &[on_node("get", 0), on_check("get")]).await;
+    let read = transact(at, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
     // A service ID alone is enough, and the preceding reads added no log entry.
     let removals = [
-        on_service("delete", &json!({"ID": "s"})),
-        on_node("delete-cas", index),
+        service_op("delete", &json!({"ID": "s"})),
+        node_op("delete-cas", index),
     ];
     assert_eq!(
         transact(at, &removals).await.text(),
@@ -61,21 +61,21 @@ async fn operations_see_each_other_and_share_one_index() {
 
 #[tokio::test]
 async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
-    let parts = Parts::start().await;
-    let at = parts.address;
+    let api = InProcessApi::start().await;
+    let at = api.address;
     send(at, "PUT kv/k", "old").await;
-    let traces = async || {
+    let snapshot = async || {
         let [keys, nodes] = ["GET kv/?recurse", "GET catalog/nodes"].map(|it| send(at, it, ""));
         [keys.await, nodes.await].map(|it| (it.index(), it.text()))
     };
-    let before = traces().await;
+    let before = snapshot().await;
     let operations = [
-        on_key("set", "k"),
-        on_key("cas", "k"),
-        on_check("set"),
-        on_node("set", 0),
-        on_node("cas", 1),
-        on_service("get", &json!({"ID": "s"})),
+        kv_op("set", "k"),
+        kv_op("cas", "k"),
+        check_op("set"),
+        node_op("set", 0),
+        node_op("cas", 1),
+        service_op("get", &json!({"ID": "s"})),
     ];
     let reply = transact(at, &operations).await;
     let errors = json!([
@@ -90,28 +90,28 @@ async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
     );
 
     // A service operation without an ID must not apply to its node.
-    let wrong = [
-        on_key("set", "k"),
-        on_key("SET", "k"),
-        on_service("delete", &json!({})),
+    let invalid = [
+        kv_op("set", "k"),
+        kv_op("SET", "k"),
+        service_op("delete", &json!({})),
     ];
-    let errors = transact(at, &wrong).await.json()["Errors"].take();
+    let errors = transact(at, &invalid).await.json()["Errors"].take();
     assert_eq!(errors[0]["What"], r#"unknown KV verb "SET""#);
     assert_eq!(errors[1]["What"], "Must provide service ID");
-    assert_eq!(traces().await, before);
+    assert_eq!(snapshot().await, before);
 }
 
 #[tokio::test]
-async fn a_transaction_has_bounds() {
-    let parts = Parts::start().await;
-    let at = parts.address;
-    let sets = |count| json!(vec![on_key("set", "k"); count]).to_string();
-    let value = |octets: usize| {
-        let value = data_encoding::BASE64.encode(&vec![0; octets]);
+async fn transaction_limits_are_enforced() {
+    let api = InProcessApi::start().await;
+    let at = api.address;
+    let sets = |count| json!(vec![kv_op("set", "k"); count]).to_string();
+    let value = |bytes: usize| {
+        let value = data_encoding::BASE64.encode(&vec![0; bytes]);
         json!([{"kv": {"verb": "set", "key": "k", "value": value, "Session": null}, "Node": null}])
             .to_string()
     };
-    let reads = json!(vec![on_key("get", "k"); 128]).to_string();
+    let reads = json!(vec![kv_op("get", "k"); 128]).to_string();
     for (body, expected) in [
         ("[]", "200"),
         ("{}", "400 Failed to parse body"),
@@ -137,22 +137,22 @@ async fn a_transaction_has_bounds() {
             "400 Failed to parse body",
         ),
     ] {
-        let found = said(at, "PUT txn", body).await;
+        let found = status_and_text(at, "PUT txn", body).await;
         assert!(found.starts_with(expected), "{expected}: {found:.200}");
     }
 }
 
 #[tokio::test]
-async fn entries_of_the_catalog_count_towards_the_bound_of_results() {
-    let parts = Parts::start().await;
+async fn catalog_entries_count_towards_the_result_limit() {
+    let api = InProcessApi::start().await;
     let check = json!({"Node": "x", "CheckID": "c", "Output": "o".repeat(500_000)});
     let set = json!({"Check": {"Verb": "set", "Check": check}});
     assert_eq!(
-        transact(parts.address, &[on_node("set", 0), set])
+        transact(api.address, &[node_op("set", 0), set])
             .await
             .status,
         200
     );
-    let reply = transact(parts.address, &vec![on_check("get"); 128]).await;
+    let reply = transact(api.address, &vec![check_op("get"); 128]).await;
     assert!(reply.status == 500 && reply.text().contains("its results cannot be given"));
 }

@@ -2,19 +2,22 @@
 
 use serde_json::json;
 
-use super::{on_key, said, send, transact};
+use super::{kv_op, send, status_and_text, transact};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
-use crate::support::parts::Parts;
+use crate::support::in_process::InProcessApi;
 
 #[tokio::test]
 async fn keys_are_read_in_every_form() {
-    let at = Parts::start().await;
+    let at = InProcessApi::start().await;
     let at = at.address;
-    assert_eq!(said(at, "GET kv/?keys", "").await, "200 []");
+    assert_eq!(status_and_text(at, "GET kv/?keys", "").await, "200 []");
     for key in ["d/b/c", "d", "d%2Fa", "D/a", "d/", "d-x", "a%20b+c"] {
-        assert_eq!(said(at, &format!("PUT kv/{key}"), "<v>").await, "200 true");
+        assert_eq!(
+            status_and_text(at, &format!("PUT kv/{key}"), "<v>").await,
+            "200 true"
+        );
     }
     for (line, expected) in [
         (
@@ -33,7 +36,7 @@ async fn keys_are_read_in_every_form() {
         ("GET kv/x?recurse", "404 "),
         ("GET kv/", "400 Missing key name"),
     ] {
-        assert_eq!(said(at, line, "").await, expected, "{line}");
+        assert_eq!(status_and_text(at, line, "").await, expected, "{line}");
     }
     assert_eq!(
         send(at, "GET kv/d?recurse", "").await.json()[4]["Key"],
@@ -51,8 +54,8 @@ async fn keys_are_read_in_every_form() {
         r#"[{{"LockIndex":0,"Key":"e","Flags":18446744073709551615,"Value":null,"CreateIndex":{index},"ModifyIndex":{index}}}]"#
     );
     assert_eq!(reply.text(), expected);
-    assert_eq!(said(at, "GET kv/e?raw", "").await, "200 ");
-    for value in [1, 192, 193, 1_000].map(|octets| "0123456789".repeat(100)[..octets].to_owned()) {
+    assert_eq!(status_and_text(at, "GET kv/e?raw", "").await, "200 ");
+    for value in [1, 192, 193, 1_000].map(|bytes| "0123456789".repeat(100)[..bytes].to_owned()) {
         send(at, "PUT kv/e", &value).await;
         let expected = data_encoding::BASE64.encode(value.as_bytes());
         assert_eq!(send(at, "GET kv/e", "").await.json()[0]["Value"], expected);
@@ -60,10 +63,10 @@ async fn keys_are_read_in_every_form() {
 }
 
 #[tokio::test]
-async fn a_write_with_a_condition_happens_only_if_it_holds() {
-    let parts = Parts::start().await;
-    let at = parts.address;
-    assert_eq!(said(at, "PUT kv/k?cas=0", "1").await, "200 true");
+async fn cas_write_succeeds_only_at_the_matching_index() {
+    let api = InProcessApi::start().await;
+    let at = api.address;
+    assert_eq!(status_and_text(at, "PUT kv/k?cas=0", "1").await, "200 true");
     let index = send(at, "GET kv/k", "").await.index();
     for (line, expected) in [
         ("PUT kv/k?cas=0", "false"),
@@ -75,38 +78,47 @@ async fn a_write_with_a_condition_happens_only_if_it_holds() {
     ] {
         assert_eq!(send(at, line, "2").await.text(), expected, "{line}");
     }
-    assert_eq!(said(at, "GET kv/k?raw", "").await, "200 2");
+    assert_eq!(status_and_text(at, "GET kv/k?raw", "").await, "200 2");
 }
 
 #[tokio::test]
-async fn keys_with_empty_or_dot_segments_stay_apart() {
-    let parts = Parts::start().await;
-    let at = parts.address;
+async fn keys_with_empty_or_dot_segments_are_distinct() {
+    let api = InProcessApi::start().await;
+    let at = api.address;
     let keys = ["/a/b", "a/./b", "a//b", "a/b", "a/b/.", "a/c/../b"];
     let line = |method: &str, key: &str| format!("{method} kv/{}?raw", key.replace('/', "%2F"));
     for key in keys {
-        assert_eq!(said(at, &line("PUT", key), key).await, "200 true");
+        assert_eq!(
+            status_and_text(at, &line("PUT", key), key).await,
+            "200 true"
+        );
     }
     assert_eq!(send(at, "GET kv/?keys", "").await.json(), json!(keys));
     for key in keys {
         assert_eq!(send(at, &line("GET", key), "").await.text(), key);
     }
-    assert_eq!(said(at, "GET kv/a%2F%2F?keys", "").await, r#"200 ["a//b"]"#);
+    assert_eq!(
+        status_and_text(at, "GET kv/a%2F%2F?keys", "").await,
+        r#"200 ["a//b"]"#
+    );
 
-    let set = transact(at, &[on_key("set", "a//b"), on_key("delete", "/a/b")]).await;
+    let set = transact(at, &[kv_op("set", "a//b"), kv_op("delete", "/a/b")]).await;
     assert_eq!(set.json()["Results"][0]["KV"]["Key"], "a//b");
-    assert_eq!(said(at, "DELETE kv/a%2F%2F?recurse", "").await, "200 true");
-    assert_eq!(said(at, "GET kv/a/b?raw", "").await, "200 a/b");
+    assert_eq!(
+        status_and_text(at, "DELETE kv/a%2F%2F?recurse", "").await,
+        "200 true"
+    );
+    assert_eq!(status_and_text(at, "GET kv/a/b?raw", "").await, "200 a/b");
     assert_eq!(send(at, "GET kv/a//b", "").await.status, 301);
 }
 
 #[tokio::test]
-async fn a_bad_write_is_refused_and_changes_nothing() {
-    let parts = Parts::start().await;
-    let at = parts.address;
+async fn invalid_write_is_rejected_and_changes_nothing() {
+    let api = InProcessApi::start().await;
+    let at = api.address;
     let (largest, longest) = ("v".repeat(524_288), "k".repeat(4_096));
     assert_eq!(
-        said(at, &format!("PUT kv/{longest}"), &largest).await,
+        status_and_text(at, &format!("PUT kv/{longest}"), &largest).await,
         "200 true"
     );
     let before = send(at, "GET kv/?keys", "").await.index();
@@ -139,21 +151,24 @@ async fn a_bad_write_is_refused_and_changes_nothing() {
         ),
         ("DELETE kv/k?recurse=0", "200 true"),
     ] {
-        let found = said(at, line, "").await;
+        let found = status_and_text(at, line, "").await;
         assert!(found.starts_with(expected), "{line}: {found}");
     }
     let expected = "413 Request body(524289 bytes) too large, max size: 524288 bytes.";
-    assert_eq!(said(at, "PUT kv/k", &(largest + "v")).await, expected);
+    assert_eq!(
+        status_and_text(at, "PUT kv/k", &(largest + "v")).await,
+        expected
+    );
     assert_eq!(send(at, "GET kv/?keys", "").await.index(), before);
 }
 
 #[tokio::test]
-async fn a_long_poll_of_a_missing_key_wakes_at_its_creation_alone() {
-    let parts = Parts::start().await;
-    let at = parts.address;
+async fn blocking_query_on_a_missing_key_wakes_only_on_its_creation() {
+    let api = InProcessApi::start().await;
+    let at = api.address;
     let path = format!("/v1/kv/a?index={}", send(at, "GET kv/a", "").await.index());
     let write = async {
-        eventually(async || parts.metrics.text().contains("blocked_reads 1")).await;
+        eventually(async || api.metrics.to_openmetrics().contains("blocked_reads 1")).await;
         for line in ["PUT kv/a/b", "PUT kv/ab", "DELETE kv/ab", "PUT kv/a"] {
             send(at, line, "1").await;
         }
@@ -167,20 +182,26 @@ async fn a_long_poll_of_a_missing_key_wakes_at_its_creation_alone() {
 }
 
 #[tokio::test]
-async fn a_full_store_stops_growing_and_leaves_the_catalog_and_sessions_alone() {
-    let agent = TestAgent::with(r#"{"limits": {"kv_octets_max": 1000}}"#).await;
+async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
+    let agent = TestAgent::with_config(r#"{"limits": {"kv_octets_max": 1000}}"#).await;
     let (at, value) = (agent.http_address(), "v".repeat(600));
-    assert_eq!(said(at, "PUT kv/a", &value).await, "200 true");
+    assert_eq!(status_and_text(at, "PUT kv/a", &value).await, "200 true");
     for (line, value) in [("PUT kv/b", value.clone()), ("PUT kv/a", value.repeat(2))] {
-        let refused = said(at, line, &value).await;
-        assert!(refused.starts_with("429 failed inserting key"), "{refused}");
-        assert!(refused.ends_with("(limits.kv_octets_max)"), "{refused}");
+        let rejected = status_and_text(at, line, &value).await;
+        assert!(
+            rejected.starts_with("429 failed inserting key"),
+            "{rejected}"
+        );
+        assert!(rejected.ends_with("(limits.kv_octets_max)"), "{rejected}");
     }
-    assert_eq!(said(at, "PUT kv/a", &"w".repeat(600)).await, "200 true");
+    assert_eq!(
+        status_and_text(at, "PUT kv/a", &"w".repeat(600)).await,
+        "200 true"
+    );
     agent
         .register_in_catalog(json!({"Node": "x", "Address": "10.0.0.1"}))
         .await;
-    let session = super::session(at, json!({"Node": "x", "Checks": []})).await;
+    let session = super::create_session(at, json!({"Node": "x", "Checks": []})).await;
     send(at, &format!("PUT kv/a?acquire={session}"), &value).await;
     let metrics = get(at, "/v1/agent/metrics?format=prometheus").await.text();
     for line in [
@@ -192,6 +213,6 @@ async fn a_full_store_stops_growing_and_leaves_the_catalog_and_sessions_alone() 
         assert!(metrics.contains(&format!("\nherald_{line}")), "{line}");
     }
     send(at, "DELETE kv/a", "").await;
-    assert_eq!(said(at, "PUT kv/b", &value).await, "200 true");
+    assert_eq!(status_and_text(at, "PUT kv/b", &value).await, "200 true");
     agent.stop().await;
 }

@@ -10,7 +10,7 @@ use tokio::sync::broadcast;
 use herald::agent::{Agent, StartError};
 use herald::config::{Config, Flags, Setting, SettingValue};
 use herald_client::Transport;
-use herald_client::dns::{Answer, Question, ask};
+use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::HttpClient;
 use herald_gossip::serf::UserEvent;
 use herald_testkit::Directory;
@@ -19,7 +19,7 @@ use super::eventually;
 use super::http::get;
 
 /// Timeout of one DNS query or HTTP request.
-pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running agent on free ports of 127.0.0.1. Call `stop` at the end of the test: dropping it
 /// leaves its threads to the runtime.
@@ -31,19 +31,19 @@ pub(crate) struct TestAgent {
 impl TestAgent {
     /// Starts an agent named `n1` in development mode.
     pub(crate) async fn start() -> Self {
-        Self::with("{}").await
+        Self::with_config("{}").await
     }
 
     /// Starts an agent and waits until it has registered itself, so that its own registration
     /// cannot be mistaken for the change that a test waits for.
-    pub(crate) async fn settled() -> Self {
+    pub(crate) async fn start_registered() -> Self {
         let agent = Self::start().await;
-        agent.settle().await;
+        agent.wait_until_registered().await;
         agent
     }
 
     /// Waits until the agent and its check are in the catalog.
-    pub(crate) async fn settle(&self) {
+    pub(crate) async fn wait_until_registered(&self) {
         eventually(async || {
             let node = get(self.http_address(), "/v1/catalog/node/n1?stale=").await;
             let checks = get(self.http_address(), "/v1/health/node/n1?stale=").await;
@@ -53,12 +53,14 @@ impl TestAgent {
     }
 
     /// Starts an agent with `content` as its configuration file.
-    pub(crate) async fn with(content: &str) -> Self {
-        Self::try_with(content).await.expect("the agent starts")
+    pub(crate) async fn with_config(content: &str) -> Self {
+        Self::try_with_config(content)
+            .await
+            .expect("the agent starts")
     }
 
     /// Starts an agent with a configuration that is expected to fail.
-    pub(crate) async fn try_with(content: &str) -> Result<Self, StartError> {
+    pub(crate) async fn try_with_config(content: &str) -> Result<Self, StartError> {
         Self::try_named("n1", content).await
     }
 
@@ -71,7 +73,7 @@ impl TestAgent {
 
     /// Starts an agent from the configuration files in `directory`, which remains available for
     /// reloads.
-    pub(crate) async fn reading(directory: &Directory) -> Self {
+    pub(crate) async fn with_config_dir(directory: &Directory) -> Self {
         let started = Self::start_from("n1", vec![directory.0.clone()], true).await;
         started.expect("the agent starts")
     }
@@ -112,7 +114,7 @@ impl TestAgent {
         let address = address.to_string().parse();
         let address = address.expect("the client takes every address");
         Ok(Self {
-            http: HttpClient::new(address, None, LIMIT),
+            http: HttpClient::new(address, None, TIMEOUT),
             agent,
         })
     }
@@ -134,17 +136,17 @@ impl TestAgent {
 
     /// Subscribes to the user events of the LAN pool.
     pub(crate) fn lan_events(&self) -> broadcast::Receiver<UserEvent> {
-        self.agent.membership().lan.events()
+        self.agent.membership().lan.subscribe_events()
     }
 
     /// Fires a `consul:new-leader` event in the LAN pool.
-    pub(crate) async fn tell_of_an_election(&self) {
-        let told = self
+    pub(crate) async fn fire_new_leader_event(&self) {
+        let fired = self
             .agent
             .membership()
             .lan
-            .fire("consul:new-leader", b"n1", false);
-        told.await.expect("the event is short");
+            .fire_event("consul:new-leader", b"n1", false);
+        fired.await.expect("the event is short");
     }
 
     /// Returns the WAN gossip address.
@@ -159,14 +161,15 @@ impl TestAgent {
     }
 
     /// Sends the query `NAME TYPE` over UDP with an EDNS size of 1232 bytes.
-    pub(crate) async fn ask(&self, question: &str) -> Answer {
+    pub(crate) async fn query(&self, question: &str) -> Answer {
         let question: Question = question.parse().expect("the test's query is well-formed");
-        self.ask_as(Transport::Udp, question.with_edns(1232)).await
+        self.query_over(Transport::Udp, question.with_edns(1232))
+            .await
     }
 
     /// Sends an arbitrary query over `transport`.
-    pub(crate) async fn ask_as(&self, transport: Transport, question: Question) -> Answer {
-        let answer = ask(self.dns(), transport, &question, LIMIT).await;
+    pub(crate) async fn query_over(&self, transport: Transport, question: Question) -> Answer {
+        let answer = send_query(self.dns(), transport, &question, TIMEOUT).await;
         answer.expect("every accepted question is answered")
     }
 

@@ -13,7 +13,7 @@ use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
 
-use herald_client::dns::{Answer, Question, ask};
+use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::{HttpClient, RequestError};
 use herald_client::{Transport, dig};
 use herald_testkit::{Directory, Process, Signal};
@@ -22,13 +22,13 @@ use super::loopback;
 
 /// Maximum time for servers to converge. Gossip accepts a name at a new address only 30 s after it
 /// failed at the old one.
-const PATIENCE: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of a DNS query, which never blocks on other servers.
-const DNS: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of an HTTP request: longer than a server holds a request while there is no leader.
-const HTTP: Duration = Duration::from_secs(20);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Configuration that makes servers detect a failed peer quickly.
-pub(crate) const QUICK: &str = r#"{
+pub(crate) const FAST_TIMERS: &str = r#"{
     "gossip_lan": {"gossip_interval": "100ms", "probe_interval": "200ms", "probe_timeout": "100ms",
         "suspicion_mult": 3},
     "autopilot": {"server_stabilization_time": "1s"},
@@ -36,7 +36,7 @@ pub(crate) const QUICK: &str = r#"{
 }"#;
 
 /// A flag that keeps gossip from declaring any member dead during a test.
-pub(crate) const PATIENT: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
+pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
 
 /// One server, running or not.
 pub(crate) struct Server {
@@ -49,11 +49,11 @@ pub(crate) struct Server {
     /// The server's files, which survive a restart.
     pub(crate) directory: Directory,
     /// A command prefix, such as `ip netns exec`. It must `exec` the server.
-    pub(crate) behind: Vec<String>,
+    pub(crate) wrapper: Vec<String>,
     /// Extra environment variables.
-    pub(crate) variables: Vec<(String, String)>,
+    pub(crate) env: Vec<(String, String)>,
     /// Incremented on every start and stop; odd while the server is expected to respond.
-    pub(crate) life: Arc<AtomicU64>,
+    pub(crate) generation: Arc<AtomicU64>,
     program: PathBuf,
     arguments: Vec<String>,
 }
@@ -83,9 +83,9 @@ impl Server {
             ip,
             client: ip,
             directory,
-            behind: Vec::new(),
-            variables: Vec::new(),
-            life: Arc::default(),
+            wrapper: Vec::new(),
+            env: Vec::new(),
+            generation: Arc::default(),
             program: std::env::var_os("HERALD_RECORD")
                 .unwrap_or_else(|| env!("CARGO_BIN_EXE_herald").into())
                 .into(),
@@ -98,26 +98,26 @@ impl Server {
     pub(crate) fn start(&mut self) {
         assert!(self.process.is_none(), "{} is already running", self.name);
         let program = path(&self.program).to_owned();
-        let mut words = self.behind.iter().chain([&program]);
+        let mut words = self.wrapper.iter().chain([&program]);
         let mut command = herald_testkit::command(words.next().expect("there is the program"));
         command
             .args(words)
             .args(&self.arguments)
-            .envs(self.variables.iter().cloned())
+            .envs(self.env.iter().cloned())
             .current_dir(&self.directory.0);
         self.process = Some(Process::start(command, &self.log_path()).unwrap());
-        self.life.fetch_add(1, Ordering::SeqCst);
+        self.generation.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Marks the server as no longer expected to respond.
-    pub(crate) fn ends(&self) {
-        if self.life.load(Ordering::SeqCst) % 2 == 1 {
-            self.life.fetch_add(1, Ordering::SeqCst);
+    pub(crate) fn mark_down(&self) {
+        if self.generation.load(Ordering::SeqCst) % 2 == 1 {
+            self.generation.fetch_add(1, Ordering::SeqCst);
         }
     }
 
     /// Replaces the `-retry-join` addresses, from the next start on.
-    pub(crate) fn join_at(&mut self, others: &[Ipv4Addr]) {
+    pub(crate) fn set_retry_join(&mut self, others: &[Ipv4Addr]) {
         self.arguments
             .retain(|argument| !argument.starts_with("-retry-join="));
         let joins = others.iter().map(|other| format!("-retry-join={other}"));
@@ -140,7 +140,7 @@ impl Server {
     }
 
     /// Returns whether the server is running, as far as the test knows.
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
@@ -150,14 +150,14 @@ impl Server {
     /// # Panics
     /// Panics if the process has exited unexpectedly.
     #[track_caller]
-    fn assert_lives(&self) {
-        let lives = self.process.as_ref().is_none_or(Process::is_running);
-        assert!(lives, "{} has exited unexpectedly", self.name);
+    fn assert_alive(&self) {
+        let alive = self.process.as_ref().is_none_or(Process::is_running);
+        assert!(alive, "{} has exited unexpectedly", self.name);
     }
 
     /// Kills the server with SIGKILL.
     pub(crate) fn kill(&mut self) {
-        self.ends();
+        self.mark_down();
         self.process
             .take()
             .expect("the server is running")
@@ -173,8 +173,8 @@ impl Server {
     /// Sends a signal.
     pub(crate) fn signal(&self, signal: Signal) {
         match signal {
-            Signal::SIGCONT => drop(self.life.fetch_add(1, Ordering::SeqCst)),
-            _ => self.ends(),
+            Signal::SIGCONT => drop(self.generation.fetch_add(1, Ordering::SeqCst)),
+            _ => self.mark_down(),
         }
         let process = self.process.as_ref().expect("the server is running");
         process.signal(signal).unwrap();
@@ -183,30 +183,30 @@ impl Server {
     /// Sends SIGTERM, as an operator does for a restart, and waits for the process to exit.
     pub(crate) async fn terminate(&mut self) {
         self.signal(Signal::SIGTERM);
-        self.ended().await;
+        self.wait_for_exit().await;
     }
 
     /// Waits for the process to exit.
-    pub(crate) async fn ended(&mut self) {
-        self.ends();
-        within(async || self.has_ended()).await;
+    pub(crate) async fn wait_for_exit(&mut self) {
+        self.mark_down();
+        wait_until(async || self.has_exited()).await;
     }
 
     /// Returns whether the process has exited.
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         let process = self.process.as_mut().expect("the server is running");
-        let ended = process.exit_status().unwrap().is_some();
-        if ended {
-            self.ends();
+        let exited = process.exit_status().unwrap().is_some();
+        if exited {
+            self.mark_down();
             self.process = None;
         }
-        ended
+        exited
     }
 
     /// Returns the server's output, across all restarts.
     pub(crate) fn log(&self) -> String {
-        let octets = std::fs::read(self.log_path()).unwrap_or_default();
-        String::from_utf8_lossy(&octets).into_owned()
+        let bytes = std::fs::read(self.log_path()).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     fn log_path(&self) -> PathBuf {
@@ -215,9 +215,9 @@ impl Server {
 
     /// Returns a client for the server's HTTP API.
     pub(crate) fn http(&self) -> HttpClient {
-        self.assert_lives();
+        self.assert_alive();
         let address = SocketAddr::from((self.client, 8500)).to_string().parse();
-        HttpClient::new(address.expect("it is an address"), None, HTTP)
+        HttpClient::new(address.expect("it is an address"), None, HTTP_TIMEOUT)
     }
 
     /// Sends a GET request that may fail.
@@ -238,33 +238,45 @@ impl Server {
     }
 
     /// Sends a DNS query.
-    pub(crate) async fn ask(&self, question: &str) -> Answer {
-        self.assert_lives();
+    pub(crate) async fn query(&self, question: &str) -> Answer {
+        self.assert_alive();
         let question: Question = question.parse().expect("the test's query is well-formed");
         let server = SocketAddr::from((self.client, 8600));
-        let answer = ask(server, Transport::Udp, &question.with_edns(1232), DNS).await;
+        let answer = send_query(
+            server,
+            Transport::Udp,
+            &question.with_edns(1232),
+            DNS_TIMEOUT,
+        )
+        .await;
         answer.unwrap_or_else(|error| panic!("{}: {error}", self.name))
     }
 
     /// Resolves a service, or returns `None` if the server is not listening yet.
     pub(crate) async fn try_addresses(&self, service: &str) -> Option<Vec<String>> {
-        self.assert_lives();
+        self.assert_alive();
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
         let server = SocketAddr::from((self.client, 8600));
-        let answer = ask(server, Transport::Udp, &question.with_edns(1232), DNS).await;
+        let answer = send_query(
+            server,
+            Transport::Udp,
+            &question.with_edns(1232),
+            DNS_TIMEOUT,
+        )
+        .await;
         answer.ok().map(|answer| answer.data())
     }
 
     /// Resolves the addresses of a service through DNS.
     pub(crate) async fn addresses(&self, service: &str) -> Vec<String> {
-        self.ask(&format!("{service}.service.consul A"))
+        self.query(&format!("{service}.service.consul A"))
             .await
             .data()
     }
 
     /// Returns the extended error codes (RFC 8914) in the DNS response for a service.
     pub(crate) async fn extended_errors(&self, service: &str) -> Vec<u16> {
-        let answer = self.ask(&format!("{service}.service.consul A")).await;
+        let answer = self.query(&format!("{service}.service.consul A")).await;
         let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
         errors.map(|(code, _)| code).collect()
     }
@@ -278,7 +290,7 @@ impl Server {
     }
 
     /// Returns the value of a metric.
-    pub(crate) async fn figure(&self, name: &str) -> Option<u64> {
+    pub(crate) async fn metric(&self, name: &str) -> Option<u64> {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = self
             .http()
@@ -287,7 +299,7 @@ impl Server {
             .ok()?
             .text();
         let mut lines = text.lines().filter_map(|line| line.split_once(' '));
-        let (_, value) = lines.find(|(have, _)| *have == name)?;
+        let (_, value) = lines.find(|(actual, _)| *actual == name)?;
         value.split('.').next()?.parse().ok()
     }
 
@@ -322,7 +334,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // A running process prints the log itself.
-        if std::thread::panicking() && !self.runs() {
+        if std::thread::panicking() && !self.is_running() {
             eprintln!("--- {} at {}\n{}", self.name, self.ip, self.log());
         }
     }
@@ -346,13 +358,13 @@ impl TestCluster {
         for number in 1..=count {
             cluster.add(number, &[&[&*expect], flags].concat());
         }
-        cluster.elects().await;
+        cluster.wait_for_leader().await;
         cluster
     }
 
-    /// Starts three servers with [`PATIENT`], and waits until they have a leader.
-    pub(crate) async fn patient() -> Self {
-        Self::start_with(3, &[PATIENT]).await
+    /// Starts three servers with [`SLOW_SUSPICION`], and waits until they have a leader.
+    pub(crate) async fn with_slow_suspicion() -> Self {
+        Self::start_with(3, &[SLOW_SUSPICION]).await
     }
 
     /// Creates a cluster without servers.
@@ -378,7 +390,7 @@ impl TestCluster {
     /// Configures a server without starting it or adding it to the cluster.
     pub(crate) fn prepare(&self, name: &str, number: u8, flags: &[&str]) -> Server {
         let (directory, ip) = (Directory::new(), loopback(number));
-        let file = directory.write("quick.json", QUICK);
+        let file = directory.write("quick.json", FAST_TIMERS);
         let mut arguments = vec![
             "agent".to_owned(),
             "-server".to_owned(),
@@ -405,7 +417,7 @@ impl TestCluster {
     /// Like `client`, with extra flags.
     pub(crate) fn client_with(&self, name: &str, number: u8, flags: &[&str]) -> Server {
         let (directory, ip) = (Directory::new(), loopback(number));
-        let file = directory.write("quick.json", QUICK);
+        let file = directory.write("quick.json", FAST_TIMERS);
         let mut arguments = vec![
             "agent".to_owned(),
             format!("-node={name}"),
@@ -423,21 +435,21 @@ impl TestCluster {
 
     /// Returns the running servers.
     pub(crate) fn running(&self) -> impl Iterator<Item = &Server> {
-        self.servers.iter().filter(|server| server.runs())
+        self.servers.iter().filter(|server| server.is_running())
     }
 
     /// Waits until all running servers agree that one of them is the leader, and returns its index.
-    pub(crate) async fn elects(&self) -> usize {
+    pub(crate) async fn wait_for_leader(&self) -> usize {
         let mut found = None;
-        within(async || {
-            found = self.agreed().await;
+        wait_until(async || {
+            found = self.agreed_leader().await;
             found.is_some()
         })
         .await;
         found.expect("it was waited for")
     }
 
-    async fn agreed(&self) -> Option<usize> {
+    async fn agreed_leader(&self) -> Option<usize> {
         let mut leaders = Vec::new();
         for server in self.running() {
             leaders.push(server.leader().await);
@@ -446,21 +458,22 @@ impl TestCluster {
         let [leader] = &*leaders else {
             return None;
         };
-        let is_it = |server: &Server| server.runs() && *leader == format!("{}:8300", server.ip);
+        let is_it =
+            |server: &Server| server.is_running() && *leader == format!("{}:8300", server.ip);
         self.servers.iter().position(is_it)
     }
 
     /// Waits until every running server resolves `service` to exactly these addresses.
-    pub(crate) async fn all_answer(&self, service: &str, expected: &[Ipv4Addr]) {
+    pub(crate) async fn wait_for_addresses(&self, service: &str, expected: &[Ipv4Addr]) {
         let mut expected: Vec<_> = expected.iter().map(ToString::to_string).collect();
         expected.sort();
-        within(async || {
+        wait_until(async || {
             for server in self.running() {
-                let mut have = server.try_addresses(service).await;
-                if let Some(have) = &mut have {
-                    have.sort();
+                let mut actual = server.try_addresses(service).await;
+                if let Some(actual) = &mut actual {
+                    actual.sort();
                 }
-                if have.as_ref() != Some(&expected) {
+                if actual.as_ref() != Some(&expected) {
                     return false;
                 }
             }
@@ -470,9 +483,9 @@ impl TestCluster {
     }
 
     /// Waits until all running servers have the same catalog, and returns the applied log index.
-    pub(crate) async fn same_catalogs(&self) -> u64 {
+    pub(crate) async fn wait_for_same_catalog(&self) -> u64 {
         let mut same = None;
-        within(async || {
+        wait_until(async || {
             let mut digests = Vec::new();
             for server in self.running() {
                 digests.push(server.digest().await);
@@ -489,8 +502,8 @@ impl TestCluster {
     }
 
     /// Waits until every running server knows exactly these voters.
-    pub(crate) async fn all_have_voters(&self, names: &[&str]) {
-        within(async || {
+    pub(crate) async fn wait_for_voters(&self, names: &[&str]) {
+        wait_until(async || {
             for server in self.running() {
                 let voters = server.voters().await;
                 if !voters.iter().map(|(name, _)| name).eq(names.iter()) {
@@ -509,13 +522,13 @@ fn path(path: &Path) -> &str {
 
 /// Polls `condition` until it returns true. The timeout is longer than that of
 /// [`super::eventually`], since processes must start and failures must be detected first.
-pub(crate) async fn within(mut holds: impl AsyncFnMut() -> bool) {
+pub(crate) async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, poll)
+    tokio::time::timeout(CONVERGENCE_TIMEOUT, poll)
         .await
         .expect("the condition was not met within two minutes");
 }

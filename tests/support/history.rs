@@ -19,12 +19,12 @@ use rand::rngs::StdRng;
 use todc_utils::{Action, Specification, WGLChecker};
 
 /// Maximum number of operations per key.
-const OPERATIONS_MAX: usize = 120;
+const MAX_OPERATIONS: usize = 120;
 /// Maximum number of writes with an unknown outcome per key. Writes already in flight may exceed
 /// it.
-const UNKNOWN_MAX: usize = 6;
+const MAX_UNKNOWN: usize = 6;
 /// Timeout of the search for one key's linearization, which usually takes milliseconds.
-const SEARCH: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Operation {
         clippy::option_option,
         reason = "whether it changes the key, and whether that has a port then"
     )]
-    fn leaves(self) -> Option<Option<u16>> {
+    fn written_value(self) -> Option<Option<u16>> {
         match self {
             Self::Register(port) => Some(Some(port)),
             Self::Deregister => Some(None),
@@ -56,13 +56,13 @@ impl Operation {
 
 /// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum OperationOutcome {
     /// The write was applied.
     Done,
     /// The read returned this value.
     Saw(Option<u16>),
     /// The operation was rejected and will never be applied.
-    Nothing,
+    Rejected,
     /// The outcome is unknown. A write may be applied at any later time, or never.
     Unknown,
 }
@@ -70,7 +70,7 @@ pub(crate) enum Ending {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Called(Operation, usize),
-    Ended(usize, Ending),
+    Ended(usize, OperationOutcome),
 }
 
 /// The operations on one key, recorded in real-time order.
@@ -79,12 +79,12 @@ pub(crate) struct History(Mutex<Vec<Event>>);
 
 /// Numbers of operations, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct OperationCounts {
     pub(crate) keys: usize,
     pub(crate) changes: usize,
     pub(crate) reads: usize,
     pub(crate) leased: usize,
-    pub(crate) refused: usize,
+    pub(crate) rejected: usize,
     /// Writes with an unknown outcome.
     pub(crate) unknown: usize,
     /// Reads without a response.
@@ -97,15 +97,15 @@ impl History {
     }
 
     /// Records the invocation of an operation and returns its number.
-    pub(crate) fn called(&self, operation: Operation, client: usize) -> usize {
+    pub(crate) fn record_call(&self, operation: Operation, client: usize) -> usize {
         let mut events = self.events();
         events.push(Event::Called(operation, client));
         events.len() - 1
     }
 
     /// Records that the client received a response or gave up.
-    pub(crate) fn ended(&self, number: usize, ending: Ending) {
-        self.events().push(Event::Ended(number, ending));
+    pub(crate) fn record_outcome(&self, number: usize, outcome: OperationOutcome) {
+        self.events().push(Event::Ended(number, outcome));
     }
 
     /// Returns whether clients must move on to the next key.
@@ -113,15 +113,15 @@ impl History {
         let events = self.events();
         let called = |event: &&Event| matches!(event, Event::Called(..));
         let unknown = |event: &&Event| match event {
-            Event::Ended(number, Ending::Unknown) => changes(&events, *number),
+            Event::Ended(number, OperationOutcome::Unknown) => is_write(&events, *number),
             _ => false,
         };
-        events.iter().filter(called).count() >= OPERATIONS_MAX
-            || events.iter().filter(unknown).count() >= UNKNOWN_MAX
+        events.iter().filter(called).count() >= MAX_OPERATIONS
+            || events.iter().filter(unknown).count() >= MAX_UNKNOWN
     }
 
     /// Picks a random operation. No port is registered twice.
-    fn draw(&self, random: &mut StdRng) -> Operation {
+    fn random_operation(&self, random: &mut StdRng) -> Operation {
         let port = u16::try_from(self.events().len() + 1).expect("keys are retired before");
         match random.random_range(0..10) {
             0..3 => Operation::Register(port),
@@ -131,21 +131,21 @@ impl History {
         }
     }
 
-    fn count(&self, counts: &mut Counts) {
+    fn count(&self, counts: &mut OperationCounts) {
         counts.keys += 1;
         let events = self.events();
         for event in events.iter() {
-            let Event::Ended(number, ending) = *event else {
+            let Event::Ended(number, outcome) = *event else {
                 continue;
             };
-            let change = changes(&events, number);
-            match ending {
-                Ending::Done => counts.changes += 1,
-                Ending::Saw(_) if is_leased(&events, number) => counts.leased += 1,
-                Ending::Saw(_) => counts.reads += 1,
-                Ending::Nothing => counts.refused += 1,
-                Ending::Unknown if change => counts.unknown += 1,
-                Ending::Unknown => counts.unanswered += 1,
+            let change = is_write(&events, number);
+            match outcome {
+                OperationOutcome::Done => counts.changes += 1,
+                OperationOutcome::Saw(_) if is_leased(&events, number) => counts.leased += 1,
+                OperationOutcome::Saw(_) => counts.reads += 1,
+                OperationOutcome::Rejected => counts.rejected += 1,
+                OperationOutcome::Unknown if change => counts.unknown += 1,
+                OperationOutcome::Unknown => counts.unanswered += 1,
             }
         }
     }
@@ -166,7 +166,7 @@ impl History {
         let shortest = (1..=events.len()).find(|end| !is_linearizable(&events[..*end], &keep));
         let events = events[..shortest.unwrap_or(events.len())].to_vec();
         Err(Violation {
-            keep: without_needless(&events, keep),
+            keep: shrink(&events, keep),
             events,
         })
     }
@@ -179,8 +179,8 @@ fn operation(events: &[Event], number: usize) -> Option<Operation> {
     }
 }
 
-fn changes(events: &[Event], number: usize) -> bool {
-    operation(events, number).is_some_and(|operation| operation.leaves().is_some())
+fn is_write(events: &[Event], number: usize) -> bool {
+    operation(events, number).is_some_and(|operation| operation.written_value().is_some())
 }
 
 fn is_leased(events: &[Event], number: usize) -> bool {
@@ -216,7 +216,7 @@ impl Specification for Register {
 /// Returns the values observed by the reads in `keep`.
 fn seen(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
     let saw = |event: &Event| match event {
-        Event::Ended(number, Ending::Saw(value)) if keep.contains(number) => Some(*value),
+        Event::Ended(number, OperationOutcome::Saw(value)) if keep.contains(number) => Some(*value),
         _ => None,
     };
     events.iter().filter_map(saw).collect()
@@ -225,37 +225,37 @@ fn seen(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
 /// Checks linearizability of only the operations in `keep`.
 fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
     let seen = seen(events, keep);
-    let mut endings = vec![Ending::Unknown; events.len()];
+    let mut outcomes = vec![OperationOutcome::Unknown; events.len()];
     for event in events {
-        if let Event::Ended(number, ending) = event {
-            endings[*number] = *ending;
+        if let Event::Ended(number, outcome) = event {
+            outcomes[*number] = *outcome;
         }
     }
     let step = |number: usize| {
-        let leaves = operation(events, number).and_then(Operation::leaves);
-        match (endings[number], leaves) {
+        let written = operation(events, number).and_then(Operation::written_value);
+        match (outcomes[number], written) {
             _ if !keep.contains(&number) => None,
-            (Ending::Saw(value), _) => Some(Step::See(value)),
-            (Ending::Done, Some(to)) => Some(Step::Change(to)),
+            (OperationOutcome::Saw(value), _) => Some(Step::See(value)),
+            (OperationOutcome::Done, Some(to)) => Some(Step::Change(to)),
             // A write that no read observed can be omitted: in no valid order does a read directly
             // follow it.
-            (Ending::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Change(to)),
+            (OperationOutcome::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Change(to)),
             _ => None,
         }
     };
     let (mut actions, mut open) = (Vec::new(), Vec::new());
-    for (place, event) in events.iter().enumerate() {
+    for (position, event) in events.iter().enumerate() {
         match event {
             Event::Called(..) => {
-                let Some(step) = step(place) else {
+                let Some(step) = step(position) else {
                     continue;
                 };
-                actions.push((place, Action::Call(step)));
-                if endings[place] == Ending::Unknown {
-                    open.push((place, Action::Response(step)));
+                actions.push((position, Action::Call(step)));
+                if outcomes[position] == OperationOutcome::Unknown {
+                    open.push((position, Action::Response(step)));
                 }
             }
-            Event::Ended(_, Ending::Unknown) => {}
+            Event::Ended(_, OperationOutcome::Unknown) => {}
             Event::Ended(number, _) => {
                 actions.extend(step(*number).map(|step| (*number, Action::Response(step))));
             }
@@ -269,18 +269,18 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
 
 /// Shrinks a violation by removing reads and unobserved writes. A linearizable history stays
 /// linearizable without them.
-fn without_needless(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
+fn shrink(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
     for number in 0..events.len() {
         let Some(operation) = operation(events, number) else {
             continue;
         };
         let mut fewer = keep.clone();
         fewer.remove(&number);
-        let needless = match operation.leaves() {
+        let irrelevant = match operation.written_value() {
             Some(to) => !seen(events, &fewer).contains(&to),
             None => true,
         };
-        if needless && !is_linearizable(events, &fewer) {
+        if irrelevant && !is_linearizable(events, &fewer) {
             keep = fewer;
         }
     }
@@ -296,16 +296,19 @@ pub(crate) struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, event) in self.events.iter().enumerate() {
+        for (position, event) in self.events.iter().enumerate() {
             match event {
-                Event::Called(operation, client) if self.keep.contains(&place) => {
+                Event::Called(operation, client) if self.keep.contains(&position) => {
                     writeln!(
                         formatter,
-                        "{place:4} client {client} calls {operation:?} (#{place})"
+                        "{position:4} client {client} calls {operation:?} (#{position})"
                     )?;
                 }
-                Event::Ended(number, ending) if self.keep.contains(number) => {
-                    writeln!(formatter, "{place:4}          #{number} ends: {ending:?}")?;
+                Event::Ended(number, outcome) if self.keep.contains(number) => {
+                    writeln!(
+                        formatter,
+                        "{position:4}          #{number} ends: {outcome:?}"
+                    )?;
                 }
                 _ => {}
             }
@@ -353,21 +356,21 @@ pub(crate) async fn client(
     number: usize,
     keys: &Keys,
     mut random: StdRng,
-    goes_on: impl Fn() -> bool,
-    carry_out: impl AsyncFn(&mut StdRng, &str, Operation) -> Ending,
+    keep_running: impl Fn() -> bool,
+    execute: impl AsyncFn(&mut StdRng, &str, Operation) -> OperationOutcome,
 ) {
-    while goes_on() {
+    while keep_running() {
         let (key, history) = keys.current();
-        let operation = history.draw(&mut random);
-        let place = history.called(operation, number);
-        let ending = carry_out(&mut random, &key, operation).await;
-        history.ended(place, ending);
+        let operation = history.random_operation(&mut random);
+        let position = history.record_call(operation, number);
+        let outcome = execute(&mut random, &key, operation).await;
+        history.record_outcome(position, outcome);
     }
 }
 
 /// Counts the operations that have ended so far.
-pub(crate) fn count(keys: &[Keys]) -> Counts {
-    let mut counts = Counts::default();
+pub(crate) fn count(keys: &[Keys]) -> OperationCounts {
+    let mut counts = OperationCounts::default();
     for (_, history) in keys.iter().flat_map(Keys::all) {
         history.count(&mut counts);
     }
@@ -379,20 +382,27 @@ pub(crate) fn count(keys: &[Keys]) -> Counts {
 /// # Panics
 /// Panics if a history is not linearizable or the search times out. The message says which kind of
 /// read shows the violation.
-pub(crate) fn assert_linearizable(keys: &[Keys]) -> Counts {
+pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
     for (key, history) in keys.iter().flat_map(Keys::all) {
         let (verdict, verdicts) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
-            let checked = history.check(false).map_err(|wrong| ("consistent", wrong));
-            let checked =
-                checked.and_then(|()| history.check(true).map_err(|wrong| ("leased", wrong)));
+            let checked = history
+                .check(false)
+                .map_err(|violation| ("consistent", violation));
+            let checked = checked.and_then(|()| {
+                history
+                    .check(true)
+                    .map_err(|violation| ("leased", violation))
+            });
             // The receiver is gone if the search has timed out.
             drop(verdict.send(checked));
         });
-        match verdicts.recv_timeout(SEARCH) {
+        match verdicts.recv_timeout(SEARCH_TIMEOUT) {
             Ok(Ok(())) => {}
-            Ok(Err((reads, wrong))) => {
-                panic!("no order of the operations on {key} explains its {reads} reads:\n{wrong}")
+            Ok(Err((reads, violation))) => {
+                panic!(
+                    "no order of the operations on {key} explains its {reads} reads:\n{violation}"
+                )
             }
             Err(error) => panic!("no verdict on {key}: {error}"),
         }

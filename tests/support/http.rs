@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One connection.
 pub(crate) struct Connection {
     stream: TcpStream,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 /// An HTTP response.
@@ -58,13 +58,13 @@ impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> Self {
         Self {
             stream: TcpStream::connect(address).await.unwrap(),
-            read: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
     /// Sends raw bytes, and returns whether the peer still accepts them.
-    pub(crate) async fn send(&mut self, octets: &[u8]) -> bool {
-        self.stream.write_all(octets).await.is_ok()
+    pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
+        self.stream.write_all(bytes).await.is_ok()
     }
 
     /// Shuts down the write half of the connection.
@@ -73,8 +73,8 @@ impl Connection {
     }
 
     /// Returns whether any bytes of a response have arrived.
-    pub(crate) fn has_answer(&mut self) -> bool {
-        self.stream.try_read_buf(&mut self.read).is_ok() && !self.read.is_empty()
+    pub(crate) fn has_response(&mut self) -> bool {
+        self.stream.try_read_buf(&mut self.buffer).is_ok() && !self.buffer.is_empty()
     }
 
     /// Reads the next response. Returns `None` if the connection closes before the end of the
@@ -85,7 +85,7 @@ impl Connection {
 
     /// Reads the response to a request with this method (a response to HEAD has no body).
     pub(crate) async fn reply_to(&mut self, method: &str) -> Option<Reply> {
-        tokio::time::timeout(PATIENCE, self.read_reply(method))
+        tokio::time::timeout(TIMEOUT, self.read_reply(method))
             .await
             .expect("a response arrives in time")
     }
@@ -98,24 +98,24 @@ impl Connection {
 
     /// Returns whether the peer closes the connection without sending more.
     pub(crate) async fn is_closed(&mut self) -> bool {
-        let more = tokio::time::timeout(PATIENCE, self.more()).await;
-        !more.expect("the connection closes in time") && self.read.is_empty()
+        let more = tokio::time::timeout(TIMEOUT, self.fill_buffer()).await;
+        !more.expect("the connection closes in time") && self.buffer.is_empty()
     }
 
     async fn read_reply(&mut self, method: &str) -> Option<Reply> {
         let end = loop {
             if let Some(end) = self
-                .read
+                .buffer
                 .windows(4)
-                .position(|octets| octets == b"\r\n\r\n")
+                .position(|bytes| bytes == b"\r\n\r\n")
             {
                 break end;
             }
-            if !self.more().await {
+            if !self.fill_buffer().await {
                 return None;
             }
         };
-        let head = String::from_utf8(self.read.drain(..end + 4).collect()).unwrap();
+        let head = String::from_utf8(self.buffer.drain(..end + 4).collect()).unwrap();
         let mut lines = head.lines();
         let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
         let headers = lines
@@ -140,44 +140,44 @@ impl Connection {
         let mut body = Vec::new();
         if reply.header("Transfer-Encoding") == Some("chunked") {
             loop {
-                let size = usize::from_str_radix(&self.line().await, 16).unwrap();
+                let size = usize::from_str_radix(&self.read_line().await, 16).unwrap();
                 body.extend(self.take(size).await);
-                self.line().await;
+                self.read_line().await;
                 if size == 0 {
                     return body;
                 }
             }
         }
-        while self.more().await {}
-        std::mem::take(&mut self.read)
+        while self.fill_buffer().await {}
+        std::mem::take(&mut self.buffer)
     }
 
-    async fn line(&mut self) -> String {
+    async fn read_line(&mut self) -> String {
         loop {
-            if let Some(end) = self.read.windows(2).position(|octets| octets == b"\r\n") {
-                let line: Vec<u8> = self.read.drain(..end + 2).collect();
+            if let Some(end) = self.buffer.windows(2).position(|bytes| bytes == b"\r\n") {
+                let line: Vec<u8> = self.buffer.drain(..end + 2).collect();
                 return String::from_utf8_lossy(&line).trim().to_owned();
             }
             assert!(
-                self.more().await,
+                self.fill_buffer().await,
                 "connection closed in the middle of a response"
             );
         }
     }
 
     async fn take(&mut self, length: usize) -> Vec<u8> {
-        while self.read.len() < length {
+        while self.buffer.len() < length {
             assert!(
-                self.more().await,
+                self.fill_buffer().await,
                 "connection closed in the middle of a response"
             );
         }
-        self.read.drain(..length).collect()
+        self.buffer.drain(..length).collect()
     }
 
-    async fn more(&mut self) -> bool {
+    async fn fill_buffer(&mut self) -> bool {
         self.stream
-            .read_buf(&mut self.read)
+            .read_buf(&mut self.buffer)
             .await
             .is_ok_and(|count| count > 0)
     }

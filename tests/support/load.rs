@@ -22,25 +22,25 @@ use serde_json::{Value, json};
 
 use herald_base::task::Tasks;
 use herald_client::Transport;
-use herald_client::dns::{Answer, AskError, Question, ask};
+use herald_client::dns::{Answer, DnsQueryError, Question, send_query};
 use herald_client::http::{HttpClient, Method, RequestError};
 
-use super::cluster::{TestCluster, within};
+use super::cluster::{TestCluster, wait_until};
 
 /// The service that is registered before the load starts.
 const STEADY: &str = "steady";
 /// The address of every service that the load registers.
-const PLACE: Ipv4Addr = Ipv4Addr::new(10, 9, 9, 9);
+const SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 9, 9, 9);
 /// Interval between two requests of one task. It must let several clusters run on two cores.
-const PAUSE: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of a DNS query, including retries. DNS never blocks on other servers.
-const DNS: Duration = Duration::from_secs(3);
+const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of an HTTP request: longer than a server holds a request while there is no leader.
-const HTTP: Duration = Duration::from_secs(15);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of names resolved at each server in the final check.
-const ASKED_MAX: usize = 50;
+const MAX_SAMPLED_NAMES: usize = 50;
 /// Minimum number of operations of each kind for the run to be meaningful.
-const TURNS_MIN: u64 = 10;
+const MIN_OPERATIONS: u64 = 10;
 
 /// The tasks that load a cluster and check its invariants.
 pub(crate) struct Load {
@@ -53,72 +53,81 @@ struct Shared {
     /// Names of services.
     acknowledged: Mutex<BTreeSet<String>>,
     /// Descriptions of violated invariants.
-    broken: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     /// The highest index that any server returned for a default read.
-    highest: AtomicU64,
+    highest_index: AtomicU64,
     answers: AtomicU64,
     reads: AtomicU64,
-    refused: AtomicU64,
-    late: AtomicU64,
+    rejected: AtomicU64,
+    not_yet_visible: AtomicU64,
 }
 
 /// One server, as the tasks see it.
 struct Target {
     name: String,
     client: Ipv4Addr,
-    life: Arc<AtomicU64>,
+    generation: Arc<AtomicU64>,
     acknowledged: AtomicU64,
 }
 
 impl Load {
     /// Starts the load on the cluster's current servers, once all of them resolve a first service.
-    pub(crate) async fn begin(cluster: &TestCluster) -> Self {
-        within(async || cluster.servers[0].register(STEADY, PLACE).await.is_ok()).await;
-        cluster.all_answer(STEADY, &[PLACE]).await;
+    pub(crate) async fn start(cluster: &TestCluster) -> Self {
+        wait_until(async || {
+            cluster.servers[0]
+                .register(STEADY, SERVICE_IP)
+                .await
+                .is_ok()
+        })
+        .await;
+        cluster.wait_for_addresses(STEADY, &[SERVICE_IP]).await;
         let target = |server: &super::cluster::Server| Target {
             name: server.name.clone(),
             client: server.client,
-            life: Arc::clone(&server.life),
+            generation: Arc::clone(&server.generation),
             acknowledged: AtomicU64::new(0),
         };
         let load = Self {
             shared: Arc::new(Shared {
                 targets: cluster.servers.iter().map(target).collect(),
                 acknowledged: Mutex::default(),
-                broken: Mutex::default(),
-                highest: AtomicU64::new(0),
+                violations: Mutex::default(),
+                highest_index: AtomicU64::new(0),
                 answers: AtomicU64::new(0),
                 reads: AtomicU64::new(0),
-                refused: AtomicU64::new(0),
-                late: AtomicU64::new(0),
+                rejected: AtomicU64::new(0),
+                not_yet_visible: AtomicU64::new(0),
             }),
             tasks: Tasks::new(),
         };
-        for place in 0..load.shared.targets.len() {
+        for server_index in 0..load.shared.targets.len() {
             let shared = || Arc::clone(&load.shared);
-            load.tasks.spawn(register(shared(), place));
-            load.tasks.spawn(resolve(shared(), place));
-            load.tasks.spawn(read(shared(), place, true));
-            load.tasks.spawn(read(shared(), place, false));
+            load.tasks.spawn(register(shared(), server_index));
+            load.tasks.spawn(resolve(shared(), server_index));
+            load.tasks.spawn(read(shared(), server_index, true));
+            load.tasks.spawn(read(shared(), server_index, false));
         }
         load
     }
 
     /// Returns how many registrations a server has acknowledged so far.
-    pub(crate) fn acknowledged_by(&self, place: usize) -> u64 {
-        self.shared.targets[place]
+    pub(crate) fn acknowledged_by(&self, server_index: usize) -> u64 {
+        self.shared.targets[server_index]
             .acknowledged
             .load(Ordering::SeqCst)
     }
 
     /// Waits until each of these servers has acknowledged several more registrations, and checks
     /// the invariants.
-    pub(crate) async fn goes_on_at(&self, places: &[usize]) {
+    pub(crate) async fn wait_for_progress(&self, server_indexes: &[usize]) {
         self.validate();
-        let before: Vec<_> = places.iter().map(|it| self.acknowledged_by(*it)).collect();
-        within(async || {
-            let mut pairs = places.iter().zip(&before);
-            pairs.all(|(place, before)| self.acknowledged_by(*place) >= before + 5)
+        let before: Vec<_> = server_indexes
+            .iter()
+            .map(|it| self.acknowledged_by(*it))
+            .collect();
+        wait_until(async || {
+            let mut pairs = server_indexes.iter().zip(&before);
+            pairs.all(|(server_index, before)| self.acknowledged_by(*server_index) >= before + 5)
         })
         .await;
         self.validate();
@@ -127,16 +136,16 @@ impl Load {
     /// Panics if an invariant has already been violated.
     #[track_caller]
     pub(crate) fn validate(&self) {
-        let broken = self.shared.broken.lock().unwrap();
-        assert!(broken.is_empty(), "{}", broken.join("\n"));
+        let violations = self.shared.violations.lock().unwrap();
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 
     /// Stops the load, waits for the servers to converge, and checks all invariants.
     pub(crate) async fn finish(self, cluster: &TestCluster) {
-        assert!(self.tasks.stop(HTTP).await, "the load tasks stop");
+        assert!(self.tasks.stop(HTTP_TIMEOUT).await, "the load tasks stop");
         self.validate();
-        cluster.elects().await;
-        cluster.same_catalogs().await;
+        cluster.wait_for_leader().await;
+        cluster.wait_for_same_catalog().await;
         let shared = &self.shared;
         let acknowledged = std::mem::take(&mut *shared.acknowledged.lock().unwrap());
         for server in cluster.running() {
@@ -146,73 +155,86 @@ impl Load {
             assert!(lost.is_empty(), "{} lost {lost:?}", server.name);
             for name in acknowledged
                 .iter()
-                .step_by(acknowledged.len() / ASKED_MAX + 1)
+                .step_by(acknowledged.len() / MAX_SAMPLED_NAMES + 1)
             {
-                assert_eq!(server.addresses(name).await, [PLACE.to_string()], "{name}");
+                assert_eq!(
+                    server.addresses(name).await,
+                    [SERVICE_IP.to_string()],
+                    "{name}"
+                );
             }
         }
-        let figure = |figure: &AtomicU64| figure.load(Ordering::SeqCst);
-        let (answers, reads) = (figure(&shared.answers), figure(&shared.reads));
+        let count = |count: &AtomicU64| count.load(Ordering::SeqCst);
+        let (answers, reads) = (count(&shared.answers), count(&shared.reads));
         eprintln!(
             "load: {} registrations acknowledged, {} of them not visible immediately, {} rejected; {answers} \
              answers, {reads} reads",
             acknowledged.len(),
-            figure(&shared.late),
-            figure(&shared.refused),
+            count(&shared.not_yet_visible),
+            count(&shared.rejected),
         );
-        assert!(acknowledged.len() as u64 >= TURNS_MIN);
-        assert!(answers >= TURNS_MIN && reads >= TURNS_MIN);
+        assert!(acknowledged.len() as u64 >= MIN_OPERATIONS);
+        assert!(answers >= MIN_OPERATIONS && reads >= MIN_OPERATIONS);
     }
 }
 
 impl Shared {
-    fn broken(&self, what: impl Display) {
-        let mut broken = self.broken.lock().unwrap();
+    fn record_violation(&self, description: impl Display) {
+        let mut violations = self.violations.lock().unwrap();
         // The first few are enough for a diagnosis.
-        if broken.len() < 20 {
-            broken.push(what.to_string());
+        if violations.len() < 20 {
+            violations.push(description.to_string());
         }
     }
 }
 
 impl Target {
     /// Returns the server's generation if it is expected to respond.
-    fn life(&self) -> Option<u64> {
-        Some(self.life.load(Ordering::SeqCst)).filter(|life| life % 2 == 1)
+    fn generation(&self) -> Option<u64> {
+        Some(self.generation.load(Ordering::SeqCst)).filter(|generation| generation % 2 == 1)
     }
 
     fn http(&self) -> HttpClient {
         let address = SocketAddr::from((self.client, 8500)).to_string().parse();
-        HttpClient::new(address.expect("it is an address"), None, HTTP)
+        HttpClient::new(address.expect("it is an address"), None, HTTP_TIMEOUT)
     }
 
-    async fn ask(&self, service: &str) -> Result<Answer, AskError> {
+    async fn query(&self, service: &str) -> Result<Answer, DnsQueryError> {
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
         let server = SocketAddr::from((self.client, 8600));
-        ask(server, Transport::Udp, &question.with_edns(1232), DNS).await
+        send_query(
+            server,
+            Transport::Udp,
+            &question.with_edns(1232),
+            DNS_TIMEOUT,
+        )
+        .await
     }
 
     /// Resolves `service` and describes a bad response, unless the server has since stopped or
     /// restarted.
-    async fn wrong(&self, service: &str, life: u64) -> Option<String> {
-        let answer = self.ask(service).await;
-        let what = match answer {
-            Ok(answer) if answer.data() == [PLACE.to_string()] => return None,
+    async fn check_dns(&self, service: &str, generation: u64) -> Option<String> {
+        let answer = self.query(service).await;
+        let description = match answer {
+            Ok(answer) if answer.data() == [SERVICE_IP.to_string()] => return None,
             Ok(answer) => format!("{} {:?}", answer.code(), answer.data()),
             Err(error) => error.to_string(),
         };
-        (self.life() == Some(life)).then(|| format!("DNS of {}: {service}: {what}", self.name))
+        (self.generation() == Some(generation))
+            .then(|| format!("DNS of {}: {service}: {description}", self.name))
     }
 }
 
 /// Registers services at one server in a loop.
-async fn register(shared: Arc<Shared>, place: usize) {
-    let target = &shared.targets[place];
+async fn register(shared: Arc<Shared>, server_index: usize) {
+    let target = &shared.targets[server_index];
     for number in 0_u64.. {
-        tokio::time::sleep(PAUSE).await;
-        let Some(life) = target.life() else { continue };
+        tokio::time::sleep(INTERVAL).await;
+        let Some(generation) = target.generation() else {
+            continue;
+        };
         let name = format!("at-{}-{number}", target.name);
-        let body = json!({"Node": format!("node-{name}"), "Address": PLACE,
+        let body = json!({"Node": format!("node-{name}"), "Address": SERVICE_IP,
             "Service": {"Service": name, "Port": 80}});
         if target
             .http()
@@ -220,13 +242,13 @@ async fn register(shared: Arc<Shared>, place: usize) {
             .await
             .is_err()
         {
-            shared.refused.fetch_add(1, Ordering::SeqCst);
+            shared.rejected.fetch_add(1, Ordering::SeqCst);
             continue;
         }
         // The acknowledging server shows the write immediately, unless the leader is slow to
         // announce the commit.
-        if target.wrong(&name, life).await.is_some() {
-            shared.late.fetch_add(1, Ordering::SeqCst);
+        if target.check_dns(&name, generation).await.is_some() {
+            shared.not_yet_visible.fetch_add(1, Ordering::SeqCst);
         }
         shared.acknowledged.lock().unwrap().insert(name);
         target.acknowledged.fetch_add(1, Ordering::SeqCst);
@@ -234,29 +256,31 @@ async fn register(shared: Arc<Shared>, place: usize) {
 }
 
 /// Resolves the steady service at one server in a loop.
-async fn resolve(shared: Arc<Shared>, place: usize) {
-    let target = &shared.targets[place];
+async fn resolve(shared: Arc<Shared>, server_index: usize) {
+    let target = &shared.targets[server_index];
     let mut answered = None;
     loop {
-        tokio::time::sleep(PAUSE).await;
-        let Some(life) = target.life() else { continue };
-        let wrong = target.wrong(STEADY, life).await;
-        match wrong {
-            None if target.life() == Some(life) => {
-                answered = Some(life);
+        tokio::time::sleep(INTERVAL).await;
+        let Some(generation) = target.generation() else {
+            continue;
+        };
+        let problem = target.check_dns(STEADY, generation).await;
+        match problem {
+            None if target.generation() == Some(generation) => {
+                answered = Some(generation);
                 shared.answers.fetch_add(1, Ordering::SeqCst);
             }
             // A server that is still starting may have no data, so only failures after its first
             // answer count.
-            Some(wrong) if answered == Some(life) => shared.broken(wrong),
+            Some(problem) if answered == Some(generation) => shared.record_violation(problem),
             _ => {}
         }
     }
 }
 
 /// Polls the catalog index at one server, and checks that it never decreases.
-async fn read(shared: Arc<Shared>, place: usize, stale: bool) {
-    let target = &shared.targets[place];
+async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
+    let target = &shared.targets[server_index];
     let path = if stale {
         "/v1/catalog/services?stale"
     } else {
@@ -264,27 +288,32 @@ async fn read(shared: Arc<Shared>, place: usize, stale: bool) {
     };
     let (mut seen, mut seen_in) = (0, 0);
     loop {
-        tokio::time::sleep(2 * PAUSE).await;
-        let Some(life) = target.life() else { continue };
-        if stale && seen_in != life {
-            (seen, seen_in) = (0, life);
+        tokio::time::sleep(2 * INTERVAL).await;
+        let Some(generation) = target.generation() else {
+            continue;
+        };
+        if stale && seen_in != generation {
+            (seen, seen_in) = (0, generation);
         }
-        let least = if stale {
+        let min_index = if stale {
             seen
         } else {
-            shared.highest.load(Ordering::SeqCst)
+            shared.highest_index.load(Ordering::SeqCst)
         };
         let Ok(index) = index(&target.http(), path).await else {
             continue;
         };
         shared.reads.fetch_add(1, Ordering::SeqCst);
-        if target.life() == Some(life) && index < least {
-            shared.broken(format!("{}: {path}: {index} after {least}", target.name));
+        if target.generation() == Some(generation) && index < min_index {
+            shared.record_violation(format!(
+                "{}: {path}: {index} after {min_index}",
+                target.name
+            ));
         }
         if stale {
             seen = index;
         } else {
-            shared.highest.fetch_max(index, Ordering::SeqCst);
+            shared.highest_index.fetch_max(index, Ordering::SeqCst);
         }
     }
 }

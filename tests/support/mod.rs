@@ -2,15 +2,15 @@
 
 pub(crate) mod agent;
 pub(crate) mod cluster;
-pub(crate) mod front;
 pub(crate) mod history;
 pub(crate) mod http;
+pub(crate) mod in_process;
 pub(crate) mod load;
 mod loopback;
 pub(crate) mod network;
 pub(crate) mod node;
-pub(crate) mod parts;
 pub(crate) mod peers;
+pub(crate) mod proxy;
 pub(crate) mod recursor;
 pub(crate) mod script;
 
@@ -22,9 +22,9 @@ pub(crate) use loopback::loopback;
 ///
 /// # Panics
 /// Panics on timeout.
-pub(crate) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
+pub(crate) async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

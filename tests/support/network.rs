@@ -9,15 +9,15 @@ use nix::sched::{CloneFlags, setns};
 
 use herald_testkit::Directory;
 
-use super::cluster::{QUICK, Server, TestCluster};
+use super::cluster::{FAST_TIMERS, Server, TestCluster};
 
 /// Which traffic of a machine is dropped on the server network.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Cut {
+pub(crate) enum Partition {
     /// Inbound packets are dropped; the machine can still send.
-    Deaf,
+    Inbound,
     /// All packets are dropped.
-    Off,
+    Full,
     /// Only gossip is dropped, in both directions.
     Gossip,
 }
@@ -28,41 +28,43 @@ pub(crate) struct Network {
     /// The prefix of the namespace names, unique to this test.
     name: String,
     machines: u8,
-    outside: File,
+    original_namespace: File,
 }
 
 impl Network {
     /// Creates a network with this many machines. Needs root, `ip` and `nft`.
     pub(crate) fn new(test: &str, machines: u8) -> Self {
         let name = format!("herald-{}-{test}", std::process::id());
-        let outside = File::open("/proc/thread-self/ns/net").unwrap();
+        let original_namespace = File::open("/proc/thread-self/ns/net").unwrap();
         let mut network = Self {
             name,
             machines: 0,
-            outside,
+            original_namespace,
         };
-        network.make(machines).expect("namespaces can be made");
+        network
+            .create_namespaces(machines)
+            .expect("namespaces can be made");
         network
     }
 
-    fn make(&mut self, machines: u8) -> Result<(), String> {
-        let middle = self.name.clone();
-        run(&["ip", "netns", "add", &middle])?;
+    fn create_namespaces(&mut self, machines: u8) -> Result<(), String> {
+        let hub = self.name.clone();
+        run(&["ip", "netns", "add", &hub])?;
         for bridge in ["servers", "asked"] {
-            let link = ["ip", "-n", &middle, "link"];
+            let link = ["ip", "-n", &hub, "link"];
             run(&[&link[..], &["add", bridge, "type", "bridge"]].concat())?;
             run(&[&link[..], &["set", bridge, "up"]].concat())?;
         }
         let own = "10.78.0.254/16";
-        run(&["ip", "-n", &middle, "address", "add", own, "dev", "asked"])?;
+        run(&["ip", "-n", &hub, "address", "add", own, "dev", "asked"])?;
         for number in 1..=machines {
             let machine = self.namespace(number);
             run(&["ip", "netns", "add", &machine])?;
             self.machines = number;
             run(&["ip", "-n", &machine, "link", "set", "lo", "up"])?;
-            for (bridge, ip) in [("servers", Self::ip(number)), ("asked", asked(number))] {
+            for (bridge, ip) in [("servers", Self::ip(number)), ("asked", client_ip(number))] {
                 let port = format!("{bridge}{number}");
-                let link = ["ip", "-n", &middle, "link"];
+                let link = ["ip", "-n", &hub, "link"];
                 let pair = ["type", "veth", "peer", "name", bridge, "netns", &machine];
                 run(&[&link[..], &["add", &port], &pair[..]].concat())?;
                 run(&[&link[..], &["set", &port, "master", bridge, "up"]].concat())?;
@@ -71,9 +73,9 @@ impl Network {
                 run(&[&["ip", "-n", &machine], &add[..]].concat())?;
                 run(&["ip", "-n", &machine, "link", "set", bridge, "up"])?;
             }
-            heal_all(&machine)?;
+            reset_firewall(&machine)?;
         }
-        let inside = File::open(format!("/run/netns/{middle}"));
+        let inside = File::open(format!("/run/netns/{hub}"));
         let inside = inside.map_err(|error| error.to_string())?;
         setns(inside, CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string())
     }
@@ -101,12 +103,12 @@ impl Network {
     pub(crate) async fn cluster_with(&self, count: u8, flags: &[&str]) -> TestCluster {
         let mut cluster = TestCluster::empty();
         for number in 1..=count {
-            let mut further = vec!["-server".to_owned(), format!("-bootstrap-expect={count}")];
-            further.extend(flags.iter().map(|flag| (*flag).to_owned()));
-            let server = self.start(number, &further);
+            let mut extra = vec!["-server".to_owned(), format!("-bootstrap-expect={count}")];
+            extra.extend(flags.iter().map(|flag| (*flag).to_owned()));
+            let server = self.start(number, &extra);
             cluster.servers.push(server);
         }
-        cluster.elects().await;
+        cluster.wait_for_leader().await;
         cluster
     }
 
@@ -116,28 +118,28 @@ impl Network {
     }
 
     /// Starts an agent on a machine. It joins the agents on lower-numbered machines.
-    pub(crate) fn start(&self, number: u8, further: &[String]) -> Server {
+    pub(crate) fn start(&self, number: u8, extra: &[String]) -> Server {
         let (directory, name) = (Directory::new(), format!("s{number}"));
         let (file, data) = (
-            directory.write("quick.json", QUICK),
+            directory.write("quick.json", FAST_TIMERS),
             directory.0.join("data"),
         );
         let mut arguments = vec![
             "agent".to_owned(),
             format!("-node={name}"),
             format!("-bind={}", Self::ip(number)),
-            format!("-client={}", asked(number)),
+            format!("-client={}", client_ip(number)),
             format!("-data-dir={}", data.display()),
             format!("-config-file={}", file.display()),
             "-retry-interval=1s".to_owned(),
         ];
-        arguments.extend_from_slice(further);
+        arguments.extend_from_slice(extra);
         let others = (1..number).take(2).map(Self::ip);
         arguments.extend(others.map(|other| format!("-retry-join={other}")));
         let mut server = Server::new(&name, Self::ip(number), directory, &arguments);
-        server.client = asked(number);
+        server.client = client_ip(number);
         let namespace = self.namespace(number);
-        server.behind = ["ip", "netns", "exec", &namespace]
+        server.wrapper = ["ip", "netns", "exec", &namespace]
             .map(str::to_owned)
             .into();
         server.start();
@@ -145,15 +147,15 @@ impl Network {
     }
 
     /// Partitions the server with this index from the cluster.
-    pub(crate) fn cut(&self, place: usize, cut: Cut) {
-        let machine = self.machine(place);
+    pub(crate) fn partition(&self, index: usize, cut: Partition) {
+        let machine = self.machine(index);
         let hooks: &[&str] = match cut {
-            Cut::Deaf => &["input"],
-            Cut::Off | Cut::Gossip => &["input", "output"],
+            Partition::Inbound => &["input"],
+            Partition::Full | Partition::Gossip => &["input", "output"],
         };
         let kinds: &[&[&str]] = match cut {
-            Cut::Deaf | Cut::Off => &[&[]],
-            Cut::Gossip => &[&["udp", "dport", "8301"], &["tcp", "dport", "8301"]],
+            Partition::Inbound | Partition::Full => &[&[]],
+            Partition::Gossip => &[&["udp", "dport", "8301"], &["tcp", "dport", "8301"]],
         };
         for hook in hooks {
             let direction = if *hook == "input" {
@@ -170,29 +172,29 @@ impl Network {
 
     /// Drops port 8300 traffic from `others` to the server with this index. Gossip and agents still
     /// reach it.
-    pub(crate) fn cut_from_raft(&self, place: usize, others: &[Ipv4Addr]) {
+    pub(crate) fn partition_raft(&self, index: usize, others: &[Ipv4Addr]) {
         for other in others {
             for port in ["sport", "dport"] {
                 let rule = format!("add rule inet cut input ip saddr {other} tcp {port} 8300 drop");
-                nft(&self.machine(place), &[&rule]).unwrap();
+                nft(&self.machine(index), &[&rule]).unwrap();
             }
         }
     }
 
     /// Removes all partitions of a server.
-    pub(crate) fn heal(&self, place: usize) {
-        heal_all(&self.machine(place)).unwrap();
+    pub(crate) fn heal(&self, index: usize) {
+        reset_firewall(&self.machine(index)).unwrap();
     }
 
-    fn machine(&self, place: usize) -> String {
-        self.namespace(u8::try_from(place + 1).expect("fewer than 256 machines"))
+    fn machine(&self, index: usize) -> String {
+        self.namespace(u8::try_from(index + 1).expect("fewer than 256 machines"))
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
         // Another test may run on this thread.
-        setns(&self.outside, CloneFlags::CLONE_NEWNET).unwrap();
+        setns(&self.original_namespace, CloneFlags::CLONE_NEWNET).unwrap();
         let machines = (1..=self.machines).map(|number| self.namespace(number));
         for namespace in machines.chain([self.name.clone()]) {
             // The namespace may never have been created.
@@ -202,7 +204,7 @@ impl Drop for Network {
 }
 
 /// Resets a machine's nftables chains to empty.
-fn heal_all(machine: &str) -> Result<(), String> {
+fn reset_firewall(machine: &str) -> Result<(), String> {
     nft(machine, &["add", "table", "inet", "cut"])?;
     nft(machine, &["delete", "table", "inet", "cut"])?;
     nft(machine, &["add", "table", "inet", "cut"])?;
@@ -214,7 +216,7 @@ fn heal_all(machine: &str) -> Result<(), String> {
 }
 
 /// Returns the address at which the test queries a machine.
-fn asked(number: u8) -> Ipv4Addr {
+fn client_ip(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 78, 0, number)
 }
 
@@ -225,11 +227,11 @@ fn nft(machine: &str, words: &[&str]) -> Result<(), String> {
 /// Runs a short-lived system command.
 pub(crate) fn run(words: &[&str]) -> Result<(), String> {
     let (program, arguments) = words.split_first().expect("there is a program");
-    let done = herald_testkit::command(program).args(arguments).output();
-    let done = done.map_err(|error| format!("{program}: {error}"))?;
-    if done.status.success() {
+    let output = herald_testkit::command(program).args(arguments).output();
+    let output = output.map_err(|error| format!("{program}: {error}"))?;
+    if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&done.stderr).trim().to_owned();
-    Err(format!("{}: {said}", words.join(" ")))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Err(format!("{}: {stderr}", words.join(" ")))
 }

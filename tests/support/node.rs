@@ -17,7 +17,7 @@ use herald_gossip::serf::UserEvent;
 use herald_gossip::tags;
 use herald_http as http;
 use herald_http::control::{
-    Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture,
+    AgentDescription, Control, LeaveError, LeaveFuture, ReloadError, ReloadFuture,
 };
 use herald_leader as leader;
 use herald_local::{self as local, events};
@@ -29,7 +29,7 @@ use herald_types::{Member, MemberStatus, Meta, NodeId};
 use super::http::{Reply, get, put};
 
 /// Capacity of the user event queue.
-const EVENTS_WAITING_MAX: usize = 1_024;
+const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
 /// A running node named `n1`.
 pub(crate) struct Node {
@@ -38,14 +38,14 @@ pub(crate) struct Node {
     /// Reads the node's catalog.
     pub(crate) reader: Reader,
     /// Injects user events as if they came from the gossip pool.
-    pub(crate) tell: broadcast::Sender<UserEvent>,
+    pub(crate) event_sender: broadcast::Sender<UserEvent>,
     tasks: Tasks,
 }
 
-struct NodeControl(Description, Monitor);
+struct NodeControl(AgentDescription, Monitor);
 
 impl Control for NodeControl {
-    fn description(&self) -> &Description {
+    fn description(&self) -> &AgentDescription {
         &self.0
     }
     fn configuration(&self) -> Arc<Value> {
@@ -73,7 +73,7 @@ impl Control for NodeControl {
     fn monitor(&self) -> &Monitor {
         &self.1
     }
-    fn machine(&self) -> serde_json::Value {
+    fn host_info(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
@@ -84,18 +84,18 @@ impl Control for NodeControl {
 
 /// Returns a member list with a single server, `node`.
 fn members(node: &herald_types::Node) -> Arc<[Member]> {
-    let agent = tags::Agent {
+    let agent = tags::AgentTags {
         node: node.name.clone(),
         id: node.id.unwrap_or_else(NodeId::random),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        server: Some(tags::AgentServer {
+        server: Some(tags::ServerTags {
             port: 8300,
             wan_join_port: None,
             bootstrap: true,
             expect: 0,
             tls: false,
-            commands: store::KIND_NEWEST,
+            max_command_kind: store::LATEST_KIND,
         }),
     };
     let member = Member {
@@ -110,8 +110,13 @@ fn members(node: &herald_types::Node) -> Arc<[Member]> {
 }
 
 /// Starts the leader task that reconciles the catalog with the members.
-fn start_duties(node: &herald_types::Node, reader: &Reader, proposer: &raft::Raft, tasks: &Tasks) {
-    let config = leader::Config {
+fn start_leader_tasks(
+    node: &herald_types::Node,
+    reader: &Reader,
+    proposer: &raft::Raft,
+    tasks: &Tasks,
+) {
+    let config = leader::ReconcilerConfig {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: Duration::from_secs(60),
@@ -124,35 +129,35 @@ impl Node {
     pub(crate) async fn start() -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
-        let proposer = raft::alone(writer, &metrics, &tasks).await;
-        let bounds = api::Config {
+        let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
+        let api_config = api::Config {
             datacenter: "dc1".parse().unwrap(),
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
-            wait_default: Duration::from_secs(300),
-            wait_max: Duration::from_secs(600),
+            default_query_time: Duration::from_secs(300),
+            max_query_time: Duration::from_secs(600),
             translate_wan_addrs: false,
             limits: herald_api::Limits::default(),
         };
-        let api = Api::new(bounds, reader.clone(), proposer.clone());
+        let api = Api::new(api_config, reader.clone(), proposer.clone());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let (loopback, meta) = ([127, 0, 0, 1].into(), Meta::default());
         let node = local::node_entry(id, name, loopback, loopback, &meta);
-        start_duties(&node, &reader, &proposer, &tasks);
+        start_leader_tasks(&node, &reader, &proposer, &tasks);
         let description = describe(&node);
         let config = local::Config {
             node,
             server: true,
             limits: local::Limits::default(),
             sync: local::SyncConfig {
-                acknowledge_wait: Duration::from_secs(20),
+                ack_timeout: Duration::from_secs(20),
                 ..local::SyncConfig::default()
             },
             data_dir: None,
         };
         let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
-        let (tell, heard) = broadcast::channel(EVENTS_WAITING_MAX);
+        let (event_sender, event_receiver) = broadcast::channel(EVENT_QUEUE_CAPACITY);
         let dependencies = http::Dependencies {
-            events: events::start(heard, local.clone(), &tasks),
+            events: events::start(event_receiver, local.clone(), &tasks),
             membership: None,
             local,
             api,
@@ -170,7 +175,7 @@ impl Node {
         let node = Self {
             address,
             reader,
-            tell,
+            event_sender,
             tasks,
         };
         super::eventually(async || {
@@ -192,7 +197,7 @@ impl Node {
     }
 
     /// Sends a PUT request and asserts an empty 200 response.
-    pub(crate) async fn does(&self, path: &str, body: &str) {
+    pub(crate) async fn put_ok(&self, path: &str, body: &str) {
         let reply = self.put(path, body).await;
         assert_eq!((reply.status, &*reply.text()), (200, ""), "{path} {body}");
         assert_eq!(reply.header("Content-Type"), None, "{path}");
@@ -200,12 +205,12 @@ impl Node {
 
     /// Registers a service and asserts that the agent accepts it.
     pub(crate) async fn register(&self, body: Value) {
-        self.does("/v1/agent/service/register", &body.to_string())
+        self.put_ok("/v1/agent/service/register", &body.to_string())
             .await;
     }
 
     /// Returns the number of instances of a service that are eligible for DNS answers.
-    pub(crate) fn answered(&self, service: &str) -> usize {
+    pub(crate) fn eligible_count(&self, service: &str) -> usize {
         let slot = self.reader.dns().service(service.as_bytes());
         let view = slot.and_then(|slot| slot.load().clone());
         view.map_or(0, |view| view.all.eligible(false).instances().len())
@@ -218,8 +223,8 @@ impl Drop for Node {
     }
 }
 
-fn describe(node: &herald_types::Node) -> Description {
-    Description {
+fn describe(node: &herald_types::Node) -> AgentDescription {
+    AgentDescription {
         node: node.name.clone(),
         node_id: node.id.unwrap(),
         datacenter: "dc1".parse().unwrap(),

@@ -41,9 +41,9 @@ pub(crate) struct Identity {
 impl Identity {
     /// Creates an identity for `name` that offers the ALPN `protocol`.
     pub(crate) fn new(name: &str, protocol: &[u8]) -> Self {
-        let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
-        let certificate = made.cert.der().clone();
-        let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        let generated = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        let certificate = generated.cert.der().clone();
+        let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -74,7 +74,7 @@ impl Peer {
             while let Ok((stream, _)) = listener.accept().await {
                 let (serve, acceptor) = (serve.clone(), acceptor.clone());
                 spawner.spawn(async move {
-                    if let Some(stream) = secure(stream, acceptor).await {
+                    if let Some(stream) = accept_tls(stream, acceptor).await {
                         serve(stream).await;
                     }
                 });
@@ -93,9 +93,9 @@ impl Peer {
             let answer = answer.clone();
             async move {
                 let request = read_request(&mut stream).await;
-                let octets = answer(&request);
+                let bytes = answer(&request);
                 // The check may have disconnected already.
-                let _ = stream.write_all(octets.as_bytes()).await;
+                let _ = stream.write_all(bytes.as_bytes()).await;
                 let _ = stream.shutdown().await;
             }
         })
@@ -103,7 +103,7 @@ impl Peer {
     }
 }
 
-async fn secure(stream: TcpStream, acceptor: Option<TlsAcceptor>) -> Option<Accepted> {
+async fn accept_tls(stream: TcpStream, acceptor: Option<TlsAcceptor>) -> Option<Accepted> {
     match acceptor {
         None => Some(Box::new(stream)),
         Some(acceptor) => match acceptor.accept(stream).await {
@@ -114,13 +114,13 @@ async fn secure(stream: TcpStream, acceptor: Option<TlsAcceptor>) -> Option<Acce
 }
 
 /// Returns an address on which nothing listens.
-pub(crate) fn nobody() -> SocketAddr {
+pub(crate) fn closed_port() -> SocketAddr {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap()
 }
 
 /// Formats an HTTP response with a body.
-pub(crate) fn answer(status: &str, body: &str) -> String {
+pub(crate) fn http_response(status: &str, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{body}")
 }
@@ -132,20 +132,20 @@ pub(crate) fn redirect(location: &str) -> String {
 
 /// Reads a request, including its body if it has a `Content-Length`.
 pub(crate) async fn read_request(stream: &mut dyn Stream) -> String {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let mut text = String::new();
     let mut buffer = [0; 4096];
-    while !is_whole(&text) {
+    while !is_complete(&text) {
         match stream.read(&mut buffer).await {
             Ok(0) | Err(_) => break,
-            Ok(count) => octets.extend_from_slice(&buffer[..count]),
+            Ok(count) => bytes.extend_from_slice(&buffer[..count]),
         }
-        text = String::from_utf8_lossy(&octets).into_owned();
+        text = String::from_utf8_lossy(&bytes).into_owned();
     }
     text
 }
 
-fn is_whole(text: &str) -> bool {
+fn is_complete(text: &str) -> bool {
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
         return false;
     };

@@ -71,7 +71,7 @@ pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
 }
 
 /// Builds an NXDOMAIN response that may be cached for a day.
-pub(crate) fn denial(query: &Message) -> Message {
+pub(crate) fn nxdomain(query: &Message) -> Message {
     let mut response = empty(query, ResponseCode::NXDomain);
     let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, DAY);
     response.add_authority(Record::from_rdata(Name::root(), DAY, RData::SOA(soa)));
@@ -79,7 +79,7 @@ pub(crate) fn denial(query: &Message) -> Message {
 }
 
 /// Returns whether the queried name starts with `prefix`.
-pub(crate) fn asks(query: &Message, prefix: &str) -> bool {
+pub(crate) fn name_starts_with(query: &Message, prefix: &str) -> bool {
     query.queries[0].name.to_ascii().starts_with(prefix)
 }
 

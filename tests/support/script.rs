@@ -9,28 +9,28 @@ use tokio::sync::mpsc;
 use herald_base::task::Tasks;
 
 /// Capacity of the queue of received requests.
-const REQUESTS_MAX: usize = 64;
+const MAX_REQUESTS: usize = 64;
 
 /// Serves connections one at a time: sends the next scripted response, then closes.
-pub(crate) struct Script {
+pub(crate) struct ScriptedServer {
     /// The listen address.
     pub(crate) address: SocketAddr,
     requests: mpsc::Receiver<String>,
     tasks: Tasks,
 }
 
-impl Script {
+impl ScriptedServer {
     /// Sends the responses in order, then stops listening.
-    pub(crate) async fn start(answers: Vec<String>) -> Self {
+    pub(crate) async fn start(responses: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
+        let (sender, requests) = mpsc::channel(MAX_REQUESTS);
         let tasks = Tasks::new();
         tasks.spawn(async move {
-            for answer in answers {
+            for response in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                sender.send(head(&mut stream).await).await.unwrap();
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                sender.send(read_head(&mut stream).await).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
         Self {
@@ -42,21 +42,21 @@ impl Script {
 
     /// Returns the head of the next request, up to the empty line.
     pub(crate) async fn request(&mut self) -> String {
-        let request = tokio::time::timeout(super::agent::LIMIT, self.requests.recv()).await;
+        let request = tokio::time::timeout(super::agent::TIMEOUT, self.requests.recv()).await;
         request
             .expect("a request comes in time")
             .expect("the server is still running")
     }
 }
 
-impl Drop for Script {
+impl Drop for ScriptedServer {
     fn drop(&mut self) {
         self.tasks.stopping().cancel();
     }
 }
 
 /// Reads the head of a request, up to the empty line.
-pub(crate) async fn head(stream: &mut TcpStream) -> String {
+pub(crate) async fn read_head(stream: &mut TcpStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());

@@ -53,7 +53,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut table = Table::new(QUESTION, ["client agent", "server"]);
     table
         .median("CPU per UDP query, µs", &results, Cost::micros)
-        .bar("<= 1.1");
+        .target("<= 1.1");
     table.print();
     Ok(())
 }

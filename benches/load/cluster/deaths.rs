@@ -125,11 +125,13 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
     let title = format!("{deaths} agents: median (range)");
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     let restarts = side_by_side(deaths, &mut clusters, restart).await?;
-    for (fault, title, bar) in FAULTS {
+    for (fault, title, target) in FAULTS {
         let inject = async |cluster: &mut Cluster, victim| inject(cluster, victim, fault).await;
         let results = side_by_side(deaths, &mut clusters, inject).await?;
         let cells = results.iter().map(|it| it.median_and_range(|time| *time));
-        table.row(format!("{title}: answered for"), cells).bar(bar);
+        table
+            .row(format!("{title}: answered for"), cells)
+            .target(target);
     }
     let cells = restarts
         .iter()
@@ -139,7 +141,7 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
             format!("restarted after {:?}: back after", restart_delay()),
             cells,
         )
-        .bar("<= 0.5 s");
+        .target("<= 0.5 s");
     let failed = |it: &Restart| (it.failed_lookups, it.lookups);
     table
         .fraction(
@@ -147,7 +149,7 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
             &restarts,
             failed,
         )
-        .bar("0");
+        .target("0");
     table.print();
     Ok(())
 }

@@ -65,10 +65,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     } = options;
     let title = format!("{agents} idle agents, medians of {rounds} rounds of {time:?}");
     let mut table = Table::new(title, programs.iter().map(|it| it.name));
-    for (index, (title, bar)) in METRICS.into_iter().enumerate() {
+    for (index, (title, target)) in METRICS.into_iter().enumerate() {
         table
             .median(title, &results, |metrics| metrics[index])
-            .bar(bar);
+            .target(target);
     }
     table.print();
     Ok(())

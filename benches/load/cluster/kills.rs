@@ -65,16 +65,16 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let outages = results.iter().map(|it| it.median_and_range(|it| it.outage));
     table
         .row("no write acknowledged for: median (range)", outages)
-        .bar("<= 1 s");
+        .target("<= 1 s");
     let failed = |it: &Sample| (it.failed_lookups, it.lookups);
     table
         .fraction("failed lookups on the other two", &results, failed)
-        .bar("0");
+        .target("0");
     table
         .fraction("acknowledged and lost", &results, |it| {
             (0, it.acknowledged.len())
         })
-        .bar("0");
+        .target("0");
     table.print();
     Ok(())
 }

@@ -61,7 +61,7 @@ impl Cluster {
             launch.ip = Some(ip);
             servers.push(Agent::spawn(bench, program, launch)?);
         }
-        let cluster = Self::of(program, servers);
+        let cluster = Self::from_servers(program, servers);
         cluster.leader_index().await?;
         Ok(cluster)
     }
@@ -76,7 +76,7 @@ impl Cluster {
         .await
     }
 
-    fn of(program: &Program, servers: Vec<Agent>) -> Self {
+    fn from_servers(program: &Program, servers: Vec<Agent>) -> Self {
         Self {
             name: program.name,
             servers,
@@ -191,7 +191,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deregisters the nodes of [`crate::agent::registration`], and waits until no server has a
+    /// Deregisters the nodes of [`crate::agent::run_registration`], and waits until no server has a
     /// service whose name starts with `prefix`.
     async fn clear(&self, prefix: &str) -> Result<()> {
         // The load before may have cost the cluster its leader.

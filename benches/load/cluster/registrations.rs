@@ -71,7 +71,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         for program in programs {
             let launch = Launch::new("bench", &["-dev"]).pinned(bench);
             let agent = Agent::start_single(bench, program, launch).await?;
-            clusters.push(Cluster::of(program, vec![agent]));
+            clusters.push(Cluster::from_servers(program, vec![agent]));
         }
         compare(options, Case::Agent, clusters).await?;
     }
@@ -122,7 +122,7 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
             .fraction("… acknowledged and lost", &results, |it| {
                 (0, it.acknowledged)
             })
-            .bar("0");
+            .target("0");
     }
     table.print();
     Ok(())

@@ -66,7 +66,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let elapsed = || [format!("{:.2?}", start.elapsed())];
     table
         .row("first correct DNS response after", elapsed())
-        .bar("<= 5 s");
+        .target("<= 5 s");
     table.row(
         "… peak RSS until then",
         mebibytes(server.daemon.peak_resident_bytes()?),

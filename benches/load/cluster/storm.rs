@@ -47,7 +47,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let cells = results.iter().map(|it| it.median_and_range(|time| *time));
     table
         .row("in DNS and known to all: median (range)", cells)
-        .bar("<= 25 s");
+        .target("<= 25 s");
     let title = format!("rounds abandoned after {limit:?}");
     table.sum(title, &results, |time| usize::from(*time == limit));
     table.print();

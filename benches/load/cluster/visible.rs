@@ -58,14 +58,14 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let title = format!("while {others} others register, on all three");
         table
             .latencies(title, &results, |it| &it.all_servers)
-            .bar("<= 20 ms");
+            .target("<= 20 ms");
         table.latencies("… on the server that acknowledged", &results, |it| {
             &it.acknowledging_server
         });
         let stale = |it: &Delays| (it.stale, it.all_servers.len());
         table
             .fraction("… not at once on that server", &results, stale)
-            .bar("0");
+            .target("0");
     }
     table.print();
     Ok(())

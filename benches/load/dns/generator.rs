@@ -33,11 +33,11 @@ const BATCH: usize = 64;
 /// Queries in flight while the saturation rate is measured.
 const SATURATION_WINDOW: usize = 1_024;
 /// After this time without a response, the queries in flight count as lost.
-const SILENCE: Duration = Duration::from_millis(300);
+const LOSS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Statistics of the queries sent and the responses received.
 #[derive(Default)]
-pub(crate) struct Counts {
+pub(crate) struct LoadStats {
     pub(crate) sent: usize,
     /// Responses whose RCODE is not NOERROR.
     pub(crate) errors: usize,
@@ -46,7 +46,7 @@ pub(crate) struct Counts {
     pub(crate) max_lag: Duration,
 }
 
-impl Counts {
+impl LoadStats {
     pub(crate) fn responses(&self) -> usize {
         self.latencies.len()
     }
@@ -94,34 +94,34 @@ impl Generator {
         // The first half warms up.
         for _ in 0..2 {
             let start = monotonic();
-            let mut counts = self.closed_loop(time / 2, SATURATION_WINDOW)?;
-            rate = per_second(counts.responses(), start.elapsed());
-            self.drain(&mut counts);
+            let mut stats = self.closed_loop(time / 2, SATURATION_WINDOW)?;
+            rate = per_second(stats.responses(), start.elapsed());
+            self.drain(&mut stats);
         }
         Ok(rate)
     }
 
     /// Keeps `window` queries in flight for `time`, and at least until the first response.
-    pub(crate) fn closed_loop(&mut self, time: Duration, window: usize) -> Result<Counts> {
-        let (start, mut counts, mut in_flight) = (monotonic(), Counts::default(), 0);
+    pub(crate) fn closed_loop(&mut self, time: Duration, window: usize) -> Result<LoadStats> {
+        let (start, mut stats, mut in_flight) = (monotonic(), LoadStats::default(), 0);
         let mut last_response = start;
-        while start.elapsed() < time || counts.responses() == 0 {
+        while start.elapsed() < time || stats.responses() == 0 {
             if in_flight + SEGMENTS <= window {
-                self.send(&mut counts)?;
+                self.send(&mut stats)?;
                 in_flight += SEGMENTS;
             }
-            let responses = self.receive(&mut counts);
+            let responses = self.receive(&mut stats);
             in_flight = in_flight.saturating_sub(responses);
             if responses > 0 {
                 last_response = monotonic();
-            } else if last_response.elapsed() > SILENCE {
+            } else if last_response.elapsed() > LOSS_TIMEOUT {
                 let is_dead = last_response.elapsed() > scaled(Duration::from_secs(10));
                 ensure!(!is_dead, "the DNS server does not respond");
                 // Lost queries would otherwise fill the window permanently.
                 in_flight = 0;
             }
         }
-        Ok(counts)
+        Ok(stats)
     }
 
     /// Sends `rate` queries per second for `time`, whatever comes back. Sleeps between the sends,
@@ -130,7 +130,7 @@ impl Generator {
         &mut self,
         rate: f64,
         time: Duration,
-        counts: &mut Counts,
+        stats: &mut LoadStats,
     ) -> Result<()> {
         let start = monotonic();
         for sends in 0.. {
@@ -139,23 +139,23 @@ impl Generator {
             if start.elapsed() >= time {
                 break;
             }
-            counts.max_lag = counts.max_lag.max(start.elapsed().saturating_sub(due));
-            self.send(counts)?;
+            stats.max_lag = stats.max_lag.max(start.elapsed().saturating_sub(due));
+            self.send(stats)?;
             // Receiving polls every socket, so it is done once for several sends.
             if sends % 8 == 7 {
-                self.receive(counts);
+                self.receive(stats);
             }
         }
-        self.receive(counts);
+        self.receive(stats);
         Ok(())
     }
 
     /// Receives the responses that are still outstanding.
-    pub(crate) fn drain(&mut self, counts: &mut Counts) {
+    pub(crate) fn drain(&mut self, stats: &mut LoadStats) {
         let mut last_response = monotonic();
-        while counts.responses() < counts.sent && last_response.elapsed() < SILENCE {
+        while stats.responses() < stats.sent && last_response.elapsed() < LOSS_TIMEOUT {
             sleep(Duration::from_millis(5));
-            if self.receive(counts) > 0 {
+            if self.receive(stats) > 0 {
                 last_response = monotonic();
             }
         }
@@ -180,7 +180,7 @@ impl Generator {
     }
 
     /// Sends [`SEGMENTS`] queries from the next socket.
-    fn send(&mut self, counts: &mut Counts) -> Result<()> {
+    fn send(&mut self, stats: &mut LoadStats) -> Result<()> {
         let client = &mut self.clients[self.next_client];
         self.next_client = (self.next_client + 1) % SOCKETS;
         let (first_id, length) = (usize::from(client.next_id), self.datagram.len() / SEGMENTS);
@@ -193,13 +193,13 @@ impl Generator {
         sendmsg::<SockaddrStorage>(fd, &slices, &control, MsgFlags::empty(), None)?;
         // SEGMENTS divides 65,536, so the ids never wrap within a send.
         client.sent_at[first_id..][..SEGMENTS].fill(since_epoch());
-        counts.sent += SEGMENTS;
+        stats.sent += SEGMENTS;
         Ok(())
     }
 
     /// Takes the responses that have arrived, and returns their number.
-    fn receive(&mut self, counts: &mut Counts) -> usize {
-        let before = counts.responses();
+    fn receive(&mut self, stats: &mut LoadStats) -> usize {
+        let before = stats.responses();
         for client in &self.clients {
             loop {
                 let buffers = self.buffers.iter_mut().map(|it| [IoSliceMut::new(it)]);
@@ -211,10 +211,8 @@ impl Generator {
                     received += 1;
                     if let Some(response @ [high, low, 0x80..=0xff, ..]) = message.iovs().next() {
                         let sent = client.sent_at[usize::from(u16::from_be_bytes([*high, *low]))];
-                        counts
-                            .latencies
-                            .push(arrival(&message).saturating_sub(sent));
-                        counts.errors += usize::from(rcode(response) != Some(0));
+                        stats.latencies.push(arrival(&message).saturating_sub(sent));
+                        stats.errors += usize::from(rcode(response) != Some(0));
                     }
                 }
                 if received < BATCH {
@@ -222,7 +220,7 @@ impl Generator {
                 }
             }
         }
-        counts.responses() - before
+        stats.responses() - before
     }
 }
 

@@ -53,7 +53,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         ),
     ];
     let mut table = Table::new("CPU per response under dnsperf, µs", ["large", "small"]);
-    for (title, sides, bar) in comparisons {
+    for (title, sides, target) in comparisons {
         let mut subjects = Vec::new();
         for (engine, names) in sides {
             subjects.push((engine, write_questions(bench, names)?));
@@ -68,7 +68,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             )
         };
         let results = interleave(options.rounds, &mut subjects, measure).await?;
-        table.median(title, &results, Cost::micros).bar(bar);
+        table.median(title, &results, Cost::micros).target(target);
     }
     table.print();
     Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use herald_client::Transport;
-use herald_client::dns::{Question, ask};
+use herald_client::dns::{Question, send_query};
 
 use super::engine::{Engine, Mode};
 use crate::bench::{Bench, require, size};
@@ -116,7 +116,9 @@ impl Profiled {
         let (server, timeout) = (self.engine.address, scaled(Duration::from_secs(40)));
         let mut bytes = 0;
         for _ in 0..queries {
-            bytes = ask(server, Transport::Udp, question, timeout).await?.octets;
+            bytes = send_query(server, Transport::Udp, question, timeout)
+                .await?
+                .bytes;
         }
         Ok(bytes)
     }

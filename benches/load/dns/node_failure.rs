@@ -10,7 +10,7 @@ use anyhow::Result;
 use herald_base::clock::monotonic;
 
 use super::engine::{Engine, Mode};
-use super::generator::{Counts, Generator};
+use super::generator::{Generator, LoadStats};
 use crate::bench::{Bench, size};
 use crate::rounds::interleave;
 use crate::stats::Latencies;
@@ -49,7 +49,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         } else {
             Duration::ZERO
         };
-        let mut counts = Counts::default();
+        let mut counts = LoadStats::default();
         let changes = std::thread::scope(|scope| {
             let changes = scope.spawn(|| fail_and_recover(&mut engine, change_time));
             generator.open_loop(rate, options.time, &mut counts)?;

@@ -10,7 +10,7 @@ use itertools::Itertools;
 use serde_json::json;
 
 use herald_client::Transport;
-use herald_client::dns::{Question, ask};
+use herald_client::dns::{Question, send_query};
 use herald_testkit::cpu_time;
 
 use super::engine::{Engine, Mode};
@@ -204,7 +204,7 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
     {
         let response = server.daemon.wait_until(async || {
             let timeout = Duration::from_secs(1);
-            let response = ask(server.address, Transport::Udp, question, timeout).await?;
+            let response = send_query(server.address, Transport::Udp, question, timeout).await?;
             ensure!(
                 u16::from(response.code()) == 0,
                 "{}: {}",
@@ -214,7 +214,7 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
             Ok(response)
         });
         let response = response.await?;
-        println!("{} responds with {} bytes.", server.name, response.octets);
+        println!("{} responds with {} bytes.", server.name, response.bytes);
         let message = response.message;
         let records = [message.answers, message.authorities, message.additionals].map(|section| {
             let lines = section.iter().map(|it| it.to_string().to_lowercase());
@@ -260,10 +260,12 @@ fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
         Some([0, 1].map(|index| samples.median(|costs| costs[index].micros())))
     };
     let mut table = Table::new("CPU per response", loads);
-    for (first, second, bar) in RATIOS {
+    for (first, second, target) in RATIOS {
         if let Some((above, below)) = micros(first).zip(micros(second)) {
             let ratios = [0, 1].map(|index| format!("{:.2}", above[index] / below[index]));
-            table.row(format!("{first} / {second}"), ratios).bar(bar);
+            table
+                .row(format!("{first} / {second}"), ratios)
+                .target(target);
         }
     }
     table.print();

@@ -11,7 +11,7 @@ use herald_testkit::Signal;
 
 use super::QUESTION;
 use super::engine::{Engine, Mode};
-use super::generator::{Counts, Generator};
+use super::generator::{Generator, LoadStats};
 use crate::bench::{Bench, size};
 use crate::stats::per_second;
 use crate::table::Table;
@@ -54,7 +54,7 @@ fn overload(
 ) -> Result<()> {
     engine.take_outcomes()?;
     let (memory_before, drops) = (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
-    let mut counts = Counts::default();
+    let mut counts = LoadStats::default();
     generator.open_loop(2.0 * saturation, time, &mut counts)?;
     let goodput = per_second(counts.responses(), time);
     generator.drain(&mut counts);
@@ -70,11 +70,11 @@ fn overload(
     };
     table
         .row("offered", share(per_second(counts.sent, time)))
-        .bar("200 %");
-    table.row("goodput", share(goodput)).bar(">= 90 %");
+        .target("200 %");
+    table.row("goodput", share(goodput)).target(">= 90 %");
     table
         .row("latency: p50, p99, max", [&counts.latencies])
-        .bar("p99 <= 10 ms");
+        .target("p99 <= 10 ms");
     let (sent, received) = (counts.sent, counts.responses());
     let (answered, shed, dropped) = (outcomes.answered, outcomes.shed, outcomes.kernel_dropped);
     let missing = |total: usize, known: usize| [total.cast_signed() - known.cast_signed()];
@@ -82,19 +82,19 @@ fn overload(
         format!("sent {sent} - answered {answered} - shed {shed} - kernel-dropped {dropped}");
     table
         .row(title, missing(sent, answered + shed + dropped))
-        .bar("0");
+        .target("0");
     let title = format!("answered - received {received} - dropped at the load {drops}");
     table
         .row(title, missing(answered, received + drops))
-        .bar("0");
+        .target("0");
     let memory = format!("{} KiB, {} KiB", memory_before >> 10, memory >> 10);
-    table.row("RSS before, after", [memory]).bar("flat");
+    table.row("RSS before, after", [memory]).target("flat");
     table.print();
     Ok(())
 }
 
 fn pause(engine: &mut Engine, generator: &mut Generator, rate: f64) -> Result<()> {
-    let mut counts = Counts::default();
+    let mut counts = LoadStats::default();
     generator.open_loop(rate, PAUSE, &mut counts)?;
     engine.daemon.process.signal(Signal::SIGSTOP)?;
     generator.open_loop(rate, PAUSE, &mut counts)?;

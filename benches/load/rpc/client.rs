@@ -30,9 +30,9 @@ impl Session {
         let config = PoolConfig {
             dial_timeout: scaled(Duration::from_secs(10)),
             idle_timeout: Duration::from_secs(3_600),
-            idle_streams_max: 256,
-            streams_max: 256,
-            answer_octets_max: 16 << 20,
+            max_idle_streams: 256,
+            max_streams: 256,
+            max_response_bytes: 16 << 20,
             ..PoolConfig::default()
         };
         let pool = Pool::new(config, &Metrics::new(), tasks);
@@ -52,7 +52,7 @@ impl Session {
                     ("Node", NODE),
                 ],
             );
-            writer.text("Check");
+            writer.string("Check");
             writer.map(5);
             let check = [
                 ("CheckID", &*format!("service:{id}")),
@@ -62,14 +62,14 @@ impl Session {
                 ("Status", "passing"),
             ];
             write_pairs(writer, &check);
-            writer.text("Service");
+            writer.string("Service");
             writer.map(4);
             write_pairs(writer, &[("ID", id), ("Service", service)]);
-            writer.text("Port");
+            writer.string("Port");
             writer.unsigned(port);
-            writer.text("Tags");
+            writer.string("Tags");
             writer.array(1);
-            writer.text("bench");
+            writer.string("bench");
         });
         self.call("Catalog.Register", &body, TIMEOUT)
             .await
@@ -93,11 +93,11 @@ impl Session {
         let body = encode(|writer| {
             writer.map(5);
             write_pairs(writer, &[("Datacenter", "dc1"), ("ServiceName", service)]);
-            writer.text("AllowStale");
+            writer.string("AllowStale");
             writer.boolean(index == 0);
-            writer.text("MaxQueryTime");
+            writer.string("MaxQueryTime");
             writer.signed(600_000_000_000);
-            writer.text("MinQueryIndex");
+            writer.string("MinQueryIndex");
             writer.unsigned(index);
         });
         let timeout = if index == 0 {
@@ -109,7 +109,7 @@ impl Session {
         let mut reader = Reader::new(&response);
         let (mut index, mut rows) = (0, 0);
         for _ in 0..reader.map()? {
-            match reader.text()? {
+            match reader.string()? {
                 "Index" => index = reader.unsigned()?,
                 "Nodes" => {
                     rows = reader.array()?;
@@ -140,7 +140,7 @@ fn encode(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
 
 fn write_pairs(writer: &mut Writer<'_>, pairs: &[(&str, &str)]) {
     for (key, value) in pairs {
-        writer.text(key);
-        writer.text(value);
+        writer.string(key);
+        writer.string(value);
     }
 }

@@ -114,7 +114,7 @@ struct Watchers<'a> {
 /// The wake-ups caused by one change.
 struct Wakeups {
     latencies: Latencies,
-    of_other_services: usize,
+    other_services: usize,
     cpu: Duration,
 }
 
@@ -141,7 +141,7 @@ async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Tabl
     );
     table.latencies(title, &results, |it| &it.latencies);
     table.sum("… queries of other services woken", &results, |it| {
-        it.of_other_services
+        it.other_services
     });
     table.median("… CPU per change, ms", &results, |it| {
         it.cpu.as_secs_f64() * 1e3
@@ -204,7 +204,7 @@ impl Watchers<'_> {
         );
         Ok(Wakeups {
             latencies,
-            of_other_services: responses.len() - woken,
+            other_services: responses.len() - woken,
             cpu: self.server.daemon.cpu_time()?.saturating_sub(cpu),
         })
     }

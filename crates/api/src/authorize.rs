@@ -28,8 +28,8 @@ impl Resource {
     pub const SESSION: Self = Self("session");
 
     /// Returns the permission to read `name`.
-    pub fn read(self, name: &str) -> Right<'_> {
-        Right {
+    pub fn read(self, name: &str) -> Permission<'_> {
+        Permission {
             resource: self,
             name,
             writes: false,
@@ -37,8 +37,8 @@ impl Resource {
     }
 
     /// Returns the permission to write `name`.
-    pub fn write(self, name: &str) -> Right<'_> {
-        Right {
+    pub fn write(self, name: &str) -> Permission<'_> {
+        Permission {
             writes: true,
             ..self.read(name)
         }
@@ -47,7 +47,7 @@ impl Resource {
 
 /// Permission to read or write one resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Right<'a> {
+pub struct Permission<'a> {
     /// The type of resource.
     pub resource: Resource,
     /// The resource's name. An empty name means all resources of the type.
@@ -60,24 +60,24 @@ pub struct Right<'a> {
 pub trait Authorizer: Debug + Send + Sync {
     /// Returns the permissions of a token, or of the anonymous caller. Returns `None` for an
     /// unknown token.
-    fn grants(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn Grants>>;
+    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>>;
 }
 
 /// The permissions of one token.
-pub trait Grants: Send + Sync {
+pub trait TokenPermissions: Send + Sync {
     /// Returns whether the token has this permission.
-    fn allow(&self, right: Right<'_>) -> bool;
+    fn allows(&self, permission: Permission<'_>) -> bool;
 }
 
 /// An authorization failure. No state changed; a retry fails until the rules change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denial {
+pub enum AccessDenied {
     /// The token does not exist.
     #[error("ACL not found")]
     UnknownToken,
     /// The token is missing a permission.
     #[error("Permission denied")]
-    MissingRight,
+    MissingPermission,
 }
 
 /// Grants every permission to every token.
@@ -85,13 +85,13 @@ pub enum Denial {
 pub struct AllowAll;
 
 impl Authorizer for AllowAll {
-    fn grants(self: Arc<Self>, _: Option<&str>) -> Option<Arc<dyn Grants>> {
+    fn resolve_token(self: Arc<Self>, _: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
         Some(self)
     }
 }
 
-impl Grants for AllowAll {
-    fn allow(&self, _: Right<'_>) -> bool {
+impl TokenPermissions for AllowAll {
+    fn allows(&self, _: Permission<'_>) -> bool {
         true
     }
 }

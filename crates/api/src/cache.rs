@@ -13,11 +13,11 @@ use herald_types::{Datacenter, Index, RequestContext};
 
 use super::config::Config;
 use super::error::MethodError;
-use super::server::{AHEAD_WAIT, ReadMeta};
-use super::views::{CachedRead, ViewKey, Views, WantError};
+use super::server::{FUTURE_INDEX_WAIT, ReadMeta};
+use super::views::{CachedRead, ViewError, ViewKey, Views};
 use super::wire::{QueryMeta, decode};
 
-type FindViews = Box<dyn Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync>;
+type RemoteViewsFn = Box<dyn Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync>;
 
 /// The views from which this agent serves cached reads.
 #[derive(Default, derive_more::Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Caches {
     /// Views of the local datacenter. Unset on a server.
     pub(super) local: OnceLock<Views>,
     #[debug(skip)]
-    pub(super) foreign: OnceLock<FindViews>,
+    pub(super) remote: OnceLock<RemoteViewsFn>,
 }
 
 impl Caches {
@@ -43,7 +43,7 @@ impl Caches {
         request: &[u8],
         is_polled: bool,
     ) -> Result<Option<(Bytes, ReadMeta)>, MethodError> {
-        let Some(views) = self.views_of(config, context).await else {
+        let Some(views) = self.views_for(config, context).await else {
             return Ok(None);
         };
         let read = Arc::new(CachedRead {
@@ -53,27 +53,30 @@ impl Caches {
             is_polled,
         });
         let is_hit = views.responses.subscribe(&read).is_some();
-        let seen = context.index.filter(|index| *index > Index::ZERO);
+        let min_index = context.index.filter(|index| *index > Index::ZERO);
         // An evicted blocking query returns and is sent again. If it then evicted another, the two
         // would keep displacing each other.
-        if !is_hit && seen.is_some() && !views.responses.has_room() {
+        if !is_hit && min_index.is_some() && !views.responses.has_capacity() {
             return Ok(None);
         }
-        if let Err(WantError::Read(error)) = views.want(ViewKey::Read(Arc::clone(&read))).await {
+        if let Err(ViewError::Read(error)) = views.fetch(ViewKey::Read(Arc::clone(&read))).await {
             return Err(error);
         }
         let Some(mut versions) = views.responses.subscribe(&read) else {
             return Ok(None);
         };
-        if let Some(seen) = seen {
+        if let Some(min_index) = min_index {
             let change = async {
                 // The view may lag behind the caller's index. If it does not catch up, the servers'
                 // indexes were reset, and the caller must be told.
-                if timeout(AHEAD_WAIT, versions.wait_for(|it| it.index >= seen))
-                    .await
-                    .is_ok()
+                if timeout(
+                    FUTURE_INDEX_WAIT,
+                    versions.wait_for(|it| it.index >= min_index),
+                )
+                .await
+                .is_ok()
                 {
-                    drop(versions.wait_for(|it| it.index != seen).await);
+                    drop(versions.wait_for(|it| it.index != min_index).await);
                 }
             };
             drop(timeout(config.jittered_wait(context), change).await);
@@ -86,17 +89,17 @@ impl Caches {
         Ok(Some((response.body, meta)))
     }
 
-    async fn views_of(&self, config: &Config, context: &RequestContext) -> Option<Views> {
+    async fn views_for(&self, config: &Config, context: &RequestContext) -> Option<Views> {
         if context.cache.is_none() || context.peer.is_some() {
             return None;
         }
         match context
             .datacenter
             .clone()
-            .filter(|_| config.is_foreign(context))
+            .filter(|_| config.is_remote(context))
         {
             Some(datacenter) => {
-                let views = self.foreign.get()?(datacenter);
+                let views = self.remote.get()?(datacenter);
                 views.await
             }
             None => self.local.get().cloned(),

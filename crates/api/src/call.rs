@@ -16,15 +16,15 @@ use herald_store::catalog::WatchKey;
 use herald_store::{Reader, Scope, State, Writer};
 use herald_types::{Consistency, Datacenter, RequestContext};
 
-use super::answer::{Answer, RowSource};
-use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
+use super::authorize::{AccessDenied, AllowAll, Authorizer, Permission, TokenPermissions};
 use super::cache::Caches;
 use super::capacity::Capacity;
 use super::config::{Config, Limits};
-use super::datacenters::Wan;
+use super::datacenters::WanRouter;
 use super::error::MethodError;
-use super::forward::{Remote, Servers};
+use super::forward::{Forwarder, Servers};
 use super::method::{Lookup, Read, Write};
+use super::response::{ReadResponse, RowSource};
 use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
 use super::wire::{QueryMeta, decode, encode};
@@ -47,15 +47,15 @@ enum Role {
     /// Two handles to the same servers: one for local calls, one for calls relayed to other
     /// datacenters.
     Client {
-        local: Arc<Remote>,
-        relays: Arc<Remote>,
+        local: Arc<Forwarder>,
+        relays: Arc<Forwarder>,
     },
 }
 
 /// Where a call is executed.
 pub(super) enum Route<'a> {
-    Here(&'a Server),
-    Forward(Arc<Remote>),
+    Local(&'a Server),
+    Forward(Arc<Forwarder>),
 }
 
 impl Api {
@@ -66,10 +66,10 @@ impl Api {
             reader,
             raft,
             membership: None,
-            others: None,
-            across: None,
+            peers: None,
+            wan_router: None,
             capacity: Arc::default(),
-            newest_kind: Arc::new(store::KIND_NEWEST.into()),
+            newest_kind: Arc::new(store::LATEST_KIND.into()),
             unreplicated: Arc::default(),
         };
         Self {
@@ -82,9 +82,9 @@ impl Api {
     }
 
     /// Creates the API of a client agent, which forwards calls to `servers`.
-    pub fn through(config: Config, servers: Servers) -> Self {
+    pub fn for_client(config: Config, servers: Servers) -> Self {
         let config = Arc::new(config);
-        let remote = |servers| Arc::new(Remote::new(servers, Arc::clone(&config)));
+        let remote = |servers| Arc::new(Forwarder::new(servers, Arc::clone(&config)));
         Self {
             role: Role::Client {
                 relays: remote(servers.as_relays()),
@@ -99,7 +99,7 @@ impl Api {
 
     /// Sets a server's gossip pools. Without them it knows no other datacenter.
     #[must_use]
-    pub fn in_pools(mut self, membership: Option<Membership>) -> Self {
+    pub fn with_gossip(mut self, membership: Option<Membership>) -> Self {
         if let Role::Server(server) = &mut self.role {
             server.membership = membership;
         }
@@ -108,27 +108,27 @@ impl Api {
 
     /// Sets a server's peers, which it calls to confirm a drain or to reach the leader.
     #[must_use]
-    pub fn beside(mut self, servers: Servers) -> Self {
+    pub fn with_peers(mut self, servers: Servers) -> Self {
         if let Role::Server(server) = &mut self.role {
-            server.others = Some(Remote::new(servers, Arc::clone(&self.config)));
+            server.peers = Some(Forwarder::new(servers, Arc::clone(&self.config)));
         }
         self
     }
 
     /// Enables calls to other datacenters, if this server is in the WAN pool.
     #[must_use]
-    pub fn across(mut self, calls: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
+    pub fn with_wan(mut self, pool_config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         if let Role::Server(server) = &mut self.role {
-            let configs = (Arc::clone(&self.config), calls.clone());
+            let configs = (Arc::clone(&self.config), pool_config.clone());
             let pool = server.wan().cloned();
-            server.across = pool.map(|pool| Wan::start(pool, configs, metrics, tasks));
+            server.wan_router = pool.map(|pool| WanRouter::start(pool, configs, metrics, tasks));
         }
         self
     }
 
     /// Sets the authorizer that checks every call. Default: [`AllowAll`].
     #[must_use]
-    pub fn guarded_by(self, authorizer: Arc<dyn Authorizer>) -> Self {
+    pub fn with_authorizer(self, authorizer: Arc<dyn Authorizer>) -> Self {
         Self { authorizer, ..self }
     }
 
@@ -138,32 +138,32 @@ impl Api {
         &'a self,
         context: &'a RequestContext,
         request: &M::Request<'_>,
-    ) -> impl Future<Output = Result<Answer<M>, MethodError>> + use<'a, M> {
+    ) -> impl Future<Output = Result<ReadResponse<M>, MethodError>> + use<'a, M> {
         let (method, route) = (M::new(request), self.route(context));
         // Encode before the async block, so that the future does not borrow `request`.
-        let forwarded = match route {
-            Ok(Route::Here(_)) => Vec::new(),
+        let encoded = match route {
+            Ok(Route::Local(_)) => Vec::new(),
             _ => encode(request),
         };
         async move {
             let mut method = method?;
-            self.authorize(context, &method.rights())?;
+            self.authorize(context, &method.required_permissions())?;
             let (mut source, meta) = match route {
-                Ok(Route::Here(server)) => {
+                Ok(Route::Local(server)) => {
                     let scopes: Vec<_> = method
                         .scopes(&server.reader.state())
                         .into_iter()
                         .map(Into::into)
                         .collect();
-                    let (state, meta) = server.long_poll(context, &scopes).await?;
+                    let (state, meta) = server.blocking_query(context, &scopes).await?;
                     (RowSource::State(state), meta)
                 }
                 // Boxed, or this large future would inflate every blocking query on a server.
                 Ok(Route::Forward(remote)) => {
-                    Box::pin(self.read_remote(Ok(remote), context, &method, &forwarded)).await?
+                    Box::pin(self.read_remote(Ok(remote), context, &method, &encoded)).await?
                 }
                 Err(error) => {
-                    Box::pin(self.read_remote(Err(error), context, &method, &forwarded)).await?
+                    Box::pin(self.read_remote(Err(error), context, &method, &encoded)).await?
                 }
             };
             if context.peer.is_some() {
@@ -171,18 +171,18 @@ impl Api {
                 source = RowSource::State(Arc::default());
             }
             // Authorize again: the token may have been revoked during the wait.
-            let grants = self.authorize(context, &method.rights())?;
+            let permissions = self.authorize(context, &method.required_permissions())?;
             if let RowSource::State(state) = &source {
-                method.admit(state, &*grants)?;
+                method.check_state(state, &*permissions)?;
             }
-            let datacenter = self.config.datacenter_of(context).clone();
-            Ok(Answer {
+            let datacenter = self.config.target_datacenter(context).clone();
+            Ok(ReadResponse {
                 meta,
                 method,
                 source,
                 datacenter,
-                grants,
-                translates: false,
+                permissions,
+                translate_addresses: false,
             })
         }
     }
@@ -191,7 +191,7 @@ impl Api {
     /// failed, `remote` is an error, but the response may still be cached.
     async fn read_remote<M: Read>(
         &self,
-        remote: Result<Arc<Remote>, MethodError>,
+        remote: Result<Arc<Forwarder>, MethodError>,
         context: &RequestContext,
         method: &M,
         request: &[u8],
@@ -199,7 +199,7 @@ impl Api {
         let cached = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
-        if !(method.consul_cannot_select() && self.asks_consul(context))
+        if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
             && let Some((response, meta)) = cached.await?
         {
             return Ok((RowSource::Forwarded(response), meta));
@@ -215,12 +215,15 @@ impl Api {
         method: M,
     ) -> Result<M::Reply, MethodError> {
         match self.route(context)? {
-            Route::Here(server) => {
-                self.authorize(context, &method.rights(&server.reader.state()))?;
+            Route::Local(server) => {
+                self.authorize(
+                    context,
+                    &method.required_permissions(&server.reader.state()),
+                )?;
                 method.run(server, context).await
             }
             Route::Forward(remote) => {
-                let request = method.request();
+                let request = method.encode_request();
                 let reply = Box::pin(remote.write(context, M::METHOD, &request)).await?;
                 Ok(decode(&reply)?)
             }
@@ -229,19 +232,22 @@ impl Api {
 
     /// Executes a lookup, which a server answers from its own knowledge. Only the context's token
     /// and datacenter are used.
-    pub async fn look_up<M: Lookup>(
+    pub async fn lookup<M: Lookup>(
         &self,
         context: &RequestContext,
     ) -> Result<M::Reply, MethodError> {
         let context = RequestContext {
             token: context.token.clone(),
-            datacenter: context.datacenter.clone().filter(|_| M::HAS_DATACENTER),
+            datacenter: context
+                .datacenter
+                .clone()
+                .filter(|_| M::ROUTED_BY_DATACENTER),
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        self.authorize(&context, M::rights().as_slice())?;
+        self.authorize(&context, M::required_permission().as_slice())?;
         match self.route(&context)? {
-            Route::Here(server) => Ok(M::answer(server)),
+            Route::Local(server) => Ok(M::respond(server)),
             Route::Forward(remote) => Ok(decode(
                 &remote.read(&context, M::METHOD, &encode(&())).await?,
             )?),
@@ -255,14 +261,17 @@ impl Api {
     pub fn authorize(
         &self,
         context: &RequestContext,
-        needed: &[Right<'_>],
-    ) -> Result<Arc<dyn Grants>, MethodError> {
-        let grants = Arc::clone(&self.authorizer).grants(context.token.as_deref());
-        let grants = grants.ok_or(Denial::UnknownToken)?;
-        if !needed.iter().all(|right| grants.allow(*right)) {
-            return Err(Denial::MissingRight.into());
+        needed: &[Permission<'_>],
+    ) -> Result<Arc<dyn TokenPermissions>, MethodError> {
+        let permissions = Arc::clone(&self.authorizer).resolve_token(context.token.as_deref());
+        let permissions = permissions.ok_or(AccessDenied::UnknownToken)?;
+        if !needed
+            .iter()
+            .all(|permission| permissions.allows(*permission))
+        {
+            return Err(AccessDenied::MissingPermission.into());
         }
-        Ok(grants)
+        Ok(permissions)
     }
 
     /// Rejects a request for another datacenter, for endpoints that only this agent can serve.
@@ -270,23 +279,23 @@ impl Api {
     /// # Errors
     /// [`MethodError::NoPathToDatacenter`], or [`MethodError::Invalid`] if the datacenter is known.
     pub fn require_local(&self, context: &RequestContext) -> Result<(), MethodError> {
-        if !self.is_foreign(context) {
+        if !self.is_remote(context) {
             return Ok(());
         }
         self.route(context)?;
-        let datacenter = self.config.datacenter_of(context);
+        let datacenter = self.config.target_datacenter(context);
         Err(MethodError::Invalid(format!(
             "this request cannot be forwarded to another datacenter: send it to an agent in {datacenter}"
         )))
     }
 
     /// Returns whether a request is for another datacenter.
-    pub fn is_foreign(&self, context: &RequestContext) -> bool {
-        self.config.is_foreign(context)
+    pub fn is_remote(&self, context: &RequestContext) -> bool {
+        self.config.is_remote(context)
     }
 
     /// Returns whether clients get WAN addresses for other datacenters (`translate_wan_addrs`).
-    pub fn translates(&self) -> bool {
+    pub fn translates_wan_addresses(&self) -> bool {
         self.config.translate_wan_addrs
     }
 
@@ -294,10 +303,10 @@ impl Api {
     /// servers.
     pub(super) fn route(&self, context: &RequestContext) -> Result<Route<'_>, MethodError> {
         Ok(Route::Forward(
-            match (&self.role, self.is_foreign(context)) {
-                (Role::Server(server), false) => return Ok(Route::Here(server)),
+            match (&self.role, self.is_remote(context)) {
+                (Role::Server(server), false) => return Ok(Route::Local(server)),
                 (Role::Server(server), true) => {
-                    server.remote(self.config.datacenter_of(context))?
+                    server.remote(self.config.target_datacenter(context))?
                 }
                 (Role::Client { local, .. }, false) => Arc::clone(local),
                 (Role::Client { relays, .. }, true) => Arc::clone(relays),
@@ -313,19 +322,19 @@ impl Api {
     }
 
     /// Returns the servers of the local datacenter, excluding this agent.
-    pub(super) fn other_servers(&self) -> Option<&Remote> {
+    pub(super) fn other_servers(&self) -> Option<&Forwarder> {
         match &self.role {
-            Role::Server(server) => server.others.as_ref(),
+            Role::Server(server) => server.peers.as_ref(),
             Role::Client { local, .. } => Some(local),
         }
     }
 
     /// Returns whether a request is forwarded to servers that may run Consul.
-    pub(super) fn asks_consul(&self, context: &RequestContext) -> bool {
-        matches!(self.route(context), Ok(Route::Forward(remote)) if remote.asks_consul())
+    pub(super) fn may_reach_consul(&self, context: &RequestContext) -> bool {
+        matches!(self.route(context), Ok(Route::Forward(remote)) if remote.has_consul_servers())
     }
 
-    fn remote(&self) -> Option<&Remote> {
+    fn remote(&self) -> Option<&Forwarder> {
         match &self.role {
             Role::Server(_) => None,
             Role::Client { local, .. } => Some(local),
@@ -343,15 +352,15 @@ impl Api {
         &self,
         writer: Writer,
         reader: Reader,
-        heard: impl Fn(Duration) + Send + Sync + 'static,
+        on_contact: impl Fn(Duration) + Send + Sync + 'static,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Option<Views> {
-        let start = views::Start {
+        let start = views::Dependencies {
             writer,
             reader,
             source: Arc::new(self.remote()?.clone()),
-            heard: Arc::new(heard),
+            on_contact: Arc::new(on_contact),
         };
         let views = Views::start(views::Config::default(), start, metrics, tasks);
         self.caches.local.get_or_init(|| views.clone());
@@ -362,29 +371,29 @@ impl Api {
     ///
     /// # Errors
     /// Fails if this server has no route to the datacenter.
-    pub fn start_foreign_views(
+    pub fn start_remote_views(
         &self,
         datacenter: &Datacenter,
         (writer, reader): (Writer, Reader),
-        heard: impl Fn(Duration) + Send + Sync + 'static,
+        on_contact: impl Fn(Duration) + Send + Sync + 'static,
         tasks: &Tasks,
     ) -> Result<Views, MethodError> {
         let source = match &self.role {
             Role::Server(server) => server.remote(datacenter)?,
             Role::Client { relays, .. } => {
-                Arc::new(Remote::clone(relays).viewing(datacenter.clone()))
+                Arc::new(Forwarder::clone(relays).with_view_datacenter(datacenter.clone()))
             }
         };
-        let heard = Arc::new(heard);
-        let start = views::Start {
+        let on_contact = Arc::new(on_contact);
+        let start = views::Dependencies {
             writer,
             reader,
             source,
-            heard,
+            on_contact,
         };
         // Use a throwaway registry: the agent's view metrics cover only its own datacenter.
         Ok(Views::start(
-            views::Config::foreign(),
+            views::Config::remote(),
             start,
             &Metrics::new(),
             tasks,
@@ -392,11 +401,11 @@ impl Api {
     }
 
     /// Sets the callback that finds or starts the views for cached reads of a remote datacenter.
-    pub fn cache_foreign_reads(
+    pub fn cache_remote_reads(
         &self,
         find: impl Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync + 'static,
     ) {
-        self.caches.foreign.get_or_init(|| Box::new(find));
+        self.caches.remote.get_or_init(|| Box::new(find));
     }
 
     /// Waits until this server's state has caught up with the leader's.
@@ -404,13 +413,16 @@ impl Api {
     /// # Errors
     /// Fails if no leader responds in time, or if this is a client agent.
     pub async fn catch_up(&self) -> Result<(), MethodError> {
-        self.server()?.raft.fresh(Consistency::Default).await?;
+        self.server()?
+            .raft
+            .wait_until_fresh(Consistency::Default)
+            .await?;
         Ok(())
     }
 
     /// Returns the number of servers that a client agent knows, or `None` on a server.
     pub fn known_servers(&self) -> Option<usize> {
-        self.remote().map(Remote::known)
+        self.remote().map(Forwarder::server_count)
     }
 
     /// Returns the limits on keys, transactions and sessions.
@@ -440,7 +452,7 @@ impl Api {
     }
 
     /// Restricts writes to operation kinds up to `kind`, the newest that all servers can apply.
-    pub fn write_up_to(&self, kind: u16) {
+    pub fn set_max_operation_kind(&self, kind: u16) {
         if let Role::Server(server) = &self.role {
             server.newest_kind.store(kind, Ordering::Relaxed);
         }
@@ -452,27 +464,27 @@ impl Api {
     }
 
     /// Returns how long a blocking query waits: the requested time, clamped, plus jitter.
-    pub fn wait(&self, context: &RequestContext) -> Duration {
+    pub fn wait_time(&self, context: &RequestContext) -> Duration {
         self.config.jittered_wait(context)
     }
 }
 
 async fn forward_read<M: Read>(
-    remote: &Remote,
+    remote: &Forwarder,
     context: &RequestContext,
     method: &M,
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
     // Consul's servers cannot evaluate this selection, so fetch all instances and evaluate it here.
-    if method.consul_cannot_select() && remote.asks_consul() {
-        let mut sees_checks = false;
+    if method.needs_full_catalog_from_consul() && remote.has_consul_servers() {
+        let mut watches_checks = false;
         for scope in method.scopes(&State::default()) {
-            sees_checks |= scope.into() == Scope::from(WatchKey::Checks);
+            watches_checks |= scope.into() == Scope::from(WatchKey::Checks);
         }
-        let (state, meta) = remote.all_instances(context, sees_checks).await?;
+        let (state, meta) = remote.fetch_all_instances(context, watches_checks).await?;
         return Ok((RowSource::State(Arc::new(state)), meta));
     }
-    let octets = remote.read(context, M::METHOD, request).await?;
-    let meta = decode::<QueryMeta<'_>>(&octets)?.into();
-    Ok((RowSource::Forwarded(octets.into()), meta))
+    let bytes = remote.read(context, M::METHOD, request).await?;
+    let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
+    Ok((RowSource::Forwarded(bytes.into()), meta))
 }

@@ -25,15 +25,15 @@ const REASON_BYTES: usize = 256;
 /// removed or the limit is raised. Client agents recognize the rejection by the message's prefix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "failed inserting {entry}: the {part} table would take {octets} octets of memory, at most {limit} \
-     are allowed (limits.{part}_octets_max)"
+    "failed inserting {entry}: the {table} table would take {bytes} octets of memory, at most {limit} \
+     are allowed (limits.{table}_octets_max)"
 )]
-pub struct FullError {
+pub struct TableFullError {
     /// The new entry, for example `service "web"`.
     entry: String,
-    part: &'static str,
+    table: &'static str,
     /// Size of the table in bytes, including this write and those in flight.
-    octets: u64,
+    bytes: u64,
     /// The limit, in bytes.
     limit: u64,
 }
@@ -42,61 +42,61 @@ pub struct FullError {
 #[derive(Debug)]
 pub struct Capacity {
     /// Limits nodes, services and checks.
-    pub catalog: Arc<Budget>,
+    pub catalog: Arc<TableBudget>,
     /// Limits keys and their values.
-    pub kv: Arc<Budget>,
+    pub kv: Arc<TableBudget>,
     /// Limits sessions.
-    pub sessions: Arc<Budget>,
+    pub sessions: Arc<TableBudget>,
 }
 
 /// The memory limit of one table, and its current usage.
 #[derive(Debug)]
-pub struct Budget {
+pub struct TableBudget {
     /// The table's name in its setting, metrics and errors.
-    part: &'static str,
-    held: fn(&State) -> u64,
-    octets_max: AtomicU64,
+    table: &'static str,
+    stored_bytes: fn(&State) -> u64,
+    max_bytes: AtomicU64,
     /// Bytes that writes in flight will add.
-    entering: AtomicU64,
-    is_warned: AtomicBool,
+    in_flight_bytes: AtomicU64,
+    has_warned: AtomicBool,
 }
 
 /// The bytes reserved for a write in flight. Dropping the permit releases them.
 #[derive(Debug)]
 pub(super) struct CapacityPermit {
-    budget: Arc<Budget>,
-    octets: u64,
+    budget: Arc<TableBudget>,
+    bytes: u64,
 }
 
 impl Drop for CapacityPermit {
     fn drop(&mut self) {
-        let entering = &self.budget.entering;
-        entering.fetch_sub(self.octets, Ordering::SeqCst);
+        let in_flight = &self.budget.in_flight_bytes;
+        in_flight.fetch_sub(self.bytes, Ordering::SeqCst);
     }
 }
 
 impl Default for Capacity {
     fn default() -> Self {
         Self {
-            catalog: Budget::new("catalog", |state| state.catalog.octets()),
-            kv: Budget::new("kv", |state| state.keys.octets()),
-            sessions: Budget::new("session", |state| state.sessions.octets()),
+            catalog: TableBudget::new("catalog", |state| state.catalog.bytes()),
+            kv: TableBudget::new("kv", |state| state.kv.bytes()),
+            sessions: TableBudget::new("session", |state| state.sessions.bytes()),
         }
     }
 }
 
 impl Capacity {
     /// Registers a gauge for each limit.
-    pub fn show(&self, metrics: &Metrics) {
+    pub fn register_metrics(&self, metrics: &Metrics) {
         for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
-            let part = budget.part;
+            let part = budget.table;
             #[expect(clippy::cast_precision_loss, reason = "a metric value")]
-            metrics.show(
+            metrics.register_gauge_fn(
                 &format!("{part}_octets_max"),
                 &format!(
                     "Octets of {part}_octets at which new entries are rejected; 0 means unlimited"
                 ),
-                move || budget.octets_max() as f64,
+                move || budget.max_bytes() as f64,
             );
         }
     }
@@ -107,12 +107,12 @@ impl Capacity {
     /// truncated output.
     ///
     /// # Errors
-    /// [`FullError`] if the write would exceed a table's limit.
+    /// [`TableFullError`] if the write would exceed a table's limit.
     pub(super) fn admit(
         &self,
         reader: &Reader,
         operations: &mut [store::Operation],
-    ) -> Result<Vec<CapacityPermit>, FullError> {
+    ) -> Result<Vec<CapacityPermit>, TableFullError> {
         let (mut registrations, mut keys, mut permits) = (Vec::new(), Vec::new(), Vec::new());
         for operation in operations {
             match operation {
@@ -127,15 +127,15 @@ impl Capacity {
                     }
                 }
                 store::Operation::Session(session::Operation::Create(it)) => {
-                    permits.push(self.sessions.admit(reader, it.octets(), "session")?);
+                    permits.push(self.sessions.admit(reader, it.bytes(), "session")?);
                 }
                 _ => {}
             }
         }
         let state = reader.state();
         permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
-        if let octets @ 1.. = keys.iter().map(|it| state.keys.growth(it)).sum::<u64>() {
-            permits.push(self.kv.admit(reader, octets, "key")?);
+        if let bytes @ 1.. = keys.iter().map(|it| state.kv.growth(it)).sum::<u64>() {
+            permits.push(self.kv.admit(reader, bytes, "key")?);
         }
         Ok(permits)
     }
@@ -145,15 +145,18 @@ impl Capacity {
         reader: &Reader,
         catalog: &Catalog,
         registrations: &mut [&mut Registration],
-    ) -> Result<Option<CapacityPermit>, FullError> {
-        if let Some(entry) = registrations.iter().find_map(|it| first_new(catalog, it)) {
-            let bytes = registrations.iter().map(|it| it.octets()).sum();
+    ) -> Result<Option<CapacityPermit>, TableFullError> {
+        if let Some(entry) = registrations
+            .iter()
+            .find_map(|it| first_new_entry(catalog, it))
+        {
+            let bytes = registrations.iter().map(|it| it.bytes()).sum();
             return self.catalog.admit(reader, bytes, &entry).map(Some);
         }
         // An update replaces the stored entry, so only its growth counts.
         let admit_growth = |registrations: &[&mut Registration]| {
             let growth = |it: &&mut Registration| {
-                host_of(catalog, it).map_or(0, |host| host.growth(it, MAINTENANCE_BYTES))
+                stored_node(catalog, it).map_or(0, |host| host.growth(it, MAINTENANCE_BYTES))
             };
             match registrations.iter().map(growth).sum::<u64>() {
                 0 => Ok(None),
@@ -174,74 +177,81 @@ impl Capacity {
     }
 }
 
-impl Budget {
-    fn new(part: &'static str, held: fn(&State) -> u64) -> Arc<Self> {
+impl TableBudget {
+    fn new(table: &'static str, stored_bytes: fn(&State) -> u64) -> Arc<Self> {
         Arc::new(Self {
-            part,
-            held,
-            octets_max: AtomicU64::default(),
-            entering: AtomicU64::default(),
-            is_warned: AtomicBool::default(),
+            table,
+            stored_bytes,
+            max_bytes: AtomicU64::default(),
+            in_flight_bytes: AtomicU64::default(),
+            has_warned: AtomicBool::default(),
         })
     }
 
-    fn octets_max(&self) -> u64 {
-        self.octets_max.load(Ordering::Relaxed)
+    fn max_bytes(&self) -> u64 {
+        self.max_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets the limit in bytes; 0 means unlimited.
-    pub fn set_octets_max(&self, octets_max: u64) {
-        self.octets_max.store(octets_max, Ordering::Relaxed);
+    pub fn set_max_bytes(&self, max_bytes: u64) {
+        self.max_bytes.store(max_bytes, Ordering::Relaxed);
     }
 
     fn admit(
         self: &Arc<Self>,
         reader: &Reader,
-        octets: u64,
+        bytes: u64,
         entry: &str,
-    ) -> Result<CapacityPermit, FullError> {
-        let before = self.entering.fetch_add(octets, Ordering::SeqCst);
+    ) -> Result<CapacityPermit, TableFullError> {
+        let before = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
         let permit = CapacityPermit {
             budget: Arc::clone(self),
-            octets,
+            bytes,
         };
         // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
         // never missed.
-        let (part, held, limit) = (self.part, (self.held)(&reader.state()), self.octets_max());
-        if self.is_to_warn(held, limit) {
+        let (table, held, limit) = (
+            self.table,
+            (self.stored_bytes)(&reader.state()),
+            self.max_bytes(),
+        );
+        if self.should_warn(held, limit) {
             tracing::warn!(
-                "the {part} table uses {held} bytes of memory; at {limit} new entries will be rejected \
-                 (limits.{part}_octets_max)"
+                "the {table} table uses {held} bytes of memory; at {limit} new entries will be rejected \
+                 (limits.{table}_octets_max)"
             );
         }
-        let octets = held.saturating_add(before).saturating_add(octets);
-        if limit == 0 || octets <= limit {
+        let bytes = held.saturating_add(before).saturating_add(bytes);
+        if limit == 0 || bytes <= limit {
             return Ok(permit);
         }
-        Err(FullError {
+        Err(TableFullError {
             entry: entry.to_owned(),
-            part,
-            octets,
+            table,
+            bytes,
             limit,
         })
     }
 
     /// Returns whether the table has just reached 80% of its limit. The warning is rearmed once
     /// usage falls below 70%.
-    fn is_to_warn(&self, held: u64, limit: u64) -> bool {
+    fn should_warn(&self, held: u64, limit: u64) -> bool {
         let tenth = limit / 10;
-        let is_warned = self.is_warned.load(Ordering::Relaxed);
+        let is_warned = self.has_warned.load(Ordering::Relaxed);
         if is_warned && (limit == 0 || held < tenth * 7) {
-            self.is_warned.store(false, Ordering::Relaxed);
+            self.has_warned.store(false, Ordering::Relaxed);
         }
         let is_near = limit > 0 && held >= tenth * 8;
         // Only one of several concurrent writes logs the warning.
-        is_near && !is_warned && !self.is_warned.swap(true, Ordering::Relaxed)
+        is_near && !is_warned && !self.has_warned.swap(true, Ordering::Relaxed)
     }
 }
 
 /// Finds the stored node of a registration by name or, if the node is being renamed, by ID.
-fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a Arc<NodeEntry>> {
+fn stored_node<'a>(
+    catalog: &'a Catalog,
+    registration: &Registration,
+) -> Option<&'a Arc<NodeEntry>> {
     let node = &registration.node;
     catalog
         .node(&node.name)
@@ -252,32 +262,32 @@ fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a 
 /// check with the new status, its output truncated to the stored length. The reason of a new
 /// maintenance check is truncated too.
 fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
-    let host = host_of(catalog, registration);
+    let host = stored_node(catalog, registration);
     for check in &mut registration.checks {
         match host.and_then(|host| host.check(&check.id)) {
             Some(stored) if stored.check.status != check.status => {
                 *check = Check {
                     status: check.status,
-                    output: prefix(&check.output, stored.check.output.len()).into(),
+                    output: truncate(&check.output, stored.check.output.len()).into(),
                     service_id: check.service_id.clone(),
                     ..stored.check.clone()
                 };
             }
             Some(_) => {}
-            None => check.notes = prefix(&check.notes, REASON_BYTES).into(),
+            None => check.notes = truncate(&check.notes, REASON_BYTES).into(),
         }
     }
 }
 
-fn prefix(text: &str, max_bytes: usize) -> &str {
+fn truncate(text: &str, max_bytes: usize) -> &str {
     let end = (0..=max_bytes).rfind(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
 }
 
 /// Describes the first node, service or check that is not in `state`. Returns `None` if all are
 /// updates.
-fn first_new(state: &Catalog, registration: &Registration) -> Option<String> {
-    let Some(host) = host_of(state, registration) else {
+fn first_new_entry(state: &Catalog, registration: &Registration) -> Option<String> {
+    let Some(host) = stored_node(state, registration) else {
         return Some(format!("node {:?}", registration.node.name.as_str()));
     };
     if let Some(service) = &registration.service
@@ -306,7 +316,7 @@ mod tests {
     use herald_store::open_server;
     use herald_types::{Address, Index, Meta, Node};
 
-    fn operation() -> Registration {
+    fn registration() -> Registration {
         node("n1")
     }
 
@@ -327,15 +337,15 @@ mod tests {
     }
 
     #[test]
-    fn writes_under_way_take_room_too() {
+    fn in_flight_writes_count_against_the_limit() {
         let (_writer, reader) = open_server();
         let (capacity, mut new) = (
             Arc::new(Capacity::default()),
-            [Operation::from(operation()).into()],
+            [Operation::from(registration()).into()],
         );
         capacity
             .catalog
-            .set_octets_max(operation().octets() * 3 / 2);
+            .set_max_bytes(registration().bytes() * 3 / 2);
         let first = capacity.admit(&reader, &mut new).unwrap();
         assert!(capacity.admit(&reader, &mut new).is_err());
         drop(first);
@@ -343,9 +353,9 @@ mod tests {
     }
 
     #[test]
-    fn updates_under_way_take_no_room() {
+    fn in_flight_updates_do_not_count_against_the_limit() {
         let (mut writer, reader) = open_server();
-        let command = herald_store::Command::new(0, [Operation::from(operation())]);
+        let command = herald_store::Command::new(0, [Operation::from(registration())]);
         writer.apply(vec![(Index(1), command)]).unwrap();
         let (capacity, mut new) = (
             Arc::new(Capacity::default()),
@@ -353,17 +363,17 @@ mod tests {
         );
         capacity
             .catalog
-            .set_octets_max(reader.catalog().octets() + node("n2").octets());
+            .set_max_bytes(reader.catalog().bytes() + node("n2").bytes());
         let _update = capacity
-            .admit(&reader, &mut [Operation::from(operation()).into()])
+            .admit(&reader, &mut [Operation::from(registration()).into()])
             .unwrap();
         assert!(capacity.admit(&reader, &mut new).is_ok());
     }
 
     #[test]
-    fn one_warning_comes_each_time_that_the_catalog_is_nearly_full() {
+    fn warns_once_each_time_the_catalog_is_nearly_full() {
         let capacity = Capacity::default().catalog;
-        for (held, is_to_warn) in [
+        for (held, expected) in [
             (799, false),
             (800, true),
             (900, false),
@@ -372,8 +382,8 @@ mod tests {
             (699, false),
             (800, true),
         ] {
-            assert_eq!(capacity.is_to_warn(held, 1_000), is_to_warn, "{held}");
+            assert_eq!(capacity.should_warn(held, 1_000), expected, "{held}");
         }
-        assert!(!capacity.is_to_warn(u64::MAX, 0));
+        assert!(!capacity.should_warn(u64::MAX, 0));
     }
 }

@@ -17,15 +17,15 @@ use herald_types::{CheckId, Consistency, Index, NodeName, RequestContext};
 
 use super::call::Api;
 use super::error::MethodError;
-use super::forward::Remote;
+use super::forward::Forwarder;
 use super::method::Read as _;
 use super::methods::health::NodeChecks;
 use super::server::{ReadMeta, Server};
-use super::views::READ_GAP;
+use super::views::MIN_READ_INTERVAL;
 use super::wire::{HealthCheck, NodeRequest, QueryMeta, QueryOptions, decode, encode, record};
 
 /// Delay before retrying a server after a failure.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 record! {
     /// The response of `Health.NodeChecks`.
@@ -38,8 +38,8 @@ record! {
 /// One server's copy of the state.
 #[derive(Clone, Copy)]
 enum Replica<'a> {
-    Own(&'a Server),
-    Other(&'a Remote, SocketAddr),
+    Local(&'a Server),
+    Peer(&'a Forwarder, SocketAddr),
 }
 
 impl Api {
@@ -57,8 +57,8 @@ impl Api {
         deadline: Instant,
     ) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let confirm = async |replica: Replica<'_>| {
-            let until = replica.until(context, node, id, is_present);
-            match timeout_at(deadline, until).await {
+            let wait = replica.wait_for_check(context, node, id, is_present);
+            match timeout_at(deadline, wait).await {
                 Ok(()) => Either::Left(replica.address()),
                 Err(_) => Either::Right(replica.address()),
             }
@@ -69,15 +69,15 @@ impl Api {
         }
         let outcomes = join_all(waits).await;
         // Allow for client agents that have just read the service and wait before reading it again.
-        sleep_until(deadline.min(clock::now() + 2 * READ_GAP)).await;
+        sleep_until(deadline.min(clock::now() + 2 * MIN_READ_INTERVAL)).await;
         outcomes.into_iter().partition_map(|outcome| outcome)
     }
 
     fn replicas(&self) -> Vec<Replica<'_>> {
-        let mut replicas = Vec::from_iter(self.server().map(Replica::Own));
+        let mut replicas = Vec::from_iter(self.server().map(Replica::Local));
         if let Some(remote) = self.other_servers() {
             let others = remote.addresses().into_iter();
-            replicas.extend(others.map(|address| Replica::Other(remote, address)));
+            replicas.extend(others.map(|address| Replica::Peer(remote, address)));
         }
         replicas
     }
@@ -86,45 +86,51 @@ impl Api {
 impl Replica<'_> {
     fn address(self) -> SocketAddr {
         match self {
-            Self::Own(server) => server.config.address,
-            Self::Other(_, address) => address,
+            Self::Local(server) => server.config.address,
+            Self::Peer(_, address) => address,
         }
     }
 
     /// Waits until the check's presence on this server equals `is_present`.
-    async fn until(self, caller: &RequestContext, node: &NodeName, id: &CheckId, is_present: bool) {
+    async fn wait_for_check(
+        self,
+        caller: &RequestContext,
+        node: &NodeName,
+        id: &CheckId,
+        is_present: bool,
+    ) {
         let mut context = RequestContext {
             token: caller.token.clone(),
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
         loop {
-            match self.look(&context, node, id).await {
+            match self.read_check(&context, node, id).await {
                 Ok((has_check, _)) if has_check == is_present => return,
                 Ok((_, index)) => context.index = Some(index),
                 Err(error) => {
                     tracing::debug!("{} does not confirm check {id}: {error}", self.address());
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Returns whether the check exists, and the index of the node's checks.
-    async fn look(
+    async fn read_check(
         self,
         context: &RequestContext,
         node: &NodeName,
         id: &CheckId,
     ) -> Result<(bool, Index), MethodError> {
         match self {
-            Self::Own(server) => {
+            Self::Local(server) => {
                 let scopes = [WatchKey::NodeChecks(node.clone()).into()];
-                let (state, meta) = server.long_poll(context, &scopes).await?;
+                let (state, meta) = server.blocking_query(context, &scopes).await?;
                 let check = state.catalog.node(node).and_then(|node| node.check(id));
                 Ok((check.is_some(), meta.index))
             }
-            Self::Other(remote, address) => {
+            Self::Peer(remote, address) => {
                 let request = encode(&NodeRequest {
                     node: node.as_str().into(),
                     options: QueryOptions {
@@ -133,10 +139,10 @@ impl Replica<'_> {
                     },
                     ..NodeRequest::default()
                 });
-                let octets = remote
+                let bytes = remote
                     .read_at(address, context, NodeChecks::METHOD, &request)
                     .await?;
-                let reply: NodeChecksReply<'_> = decode(&octets)?;
+                let reply: NodeChecksReply<'_> = decode(&bytes)?;
                 let mut checks = reply.checks.iter().flatten();
                 let has_check = checks.any(|check| check.id.eq_ignore_ascii_case(id.as_str()));
                 Ok((has_check, ReadMeta::from(reply.meta).index))
@@ -150,7 +156,7 @@ impl Replica<'_> {
 fn filter_for(id: &CheckId) -> String {
     if id
         .as_str()
-        .contains(|letter: char| letter == '`' || letter.is_control())
+        .contains(|ch: char| ch == '`' || ch.is_control())
     {
         return String::new();
     }

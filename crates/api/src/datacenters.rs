@@ -14,18 +14,18 @@ use herald_gossip::tags;
 use herald_rpc::PoolConfig;
 use herald_types::{Consistency, Datacenter, Member, MemberStatus};
 
-use super::forward::{Remote, Servers};
+use super::forward::{Forwarder, Servers};
 use super::{Config, MethodError, RemoteError};
 
 /// Datacenters count as equally distant if their distances differ by at most this much plus 20%.
-const SAME_DISTANCE: Duration = Duration::from_millis(5);
+const DISTANCE_TOLERANCE: Duration = Duration::from_millis(5);
 
 /// Routes a server's calls to remote datacenters.
 #[derive(Debug)]
-pub(super) struct Wan {
+pub(super) struct WanRouter {
     pool: Pool,
     config: Arc<Config>,
-    calls: PoolConfig,
+    pool_config: PoolConfig,
     metrics: Metrics,
     tasks: Tasks,
     routes: Mutex<Routes>,
@@ -35,29 +35,29 @@ pub(super) struct Wan {
 #[derive(Debug, Default)]
 struct Routes {
     members: Arc<[Member]>,
-    peers: BTreeMap<Datacenter, Peer>,
+    datacenters: BTreeMap<Datacenter, RemoteDatacenter>,
 }
 
 /// A remote datacenter. Once it has left the pool it has no addresses, but is retained while in
 /// use.
 #[derive(Debug)]
-struct Peer {
-    remote: Arc<Remote>,
-    addresses: Addresses,
+struct RemoteDatacenter {
+    remote: Arc<Forwarder>,
+    addresses: ServerAddresses,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Addresses {
+struct ServerAddresses {
     alive: Vec<SocketAddr>,
     failed: Vec<SocketAddr>,
     has_consul: bool,
 }
 
-impl Wan {
+impl WanRouter {
     /// Starts a router that watches the members of `pool`.
     pub(super) fn start(
         pool: Pool,
-        (config, calls): (Arc<Config>, PoolConfig),
+        (config, pool_config): (Arc<Config>, PoolConfig),
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Arc<Self> {
@@ -65,29 +65,29 @@ impl Wan {
         let wan = Arc::new(Self {
             pool,
             config,
-            calls,
+            pool_config,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             routes: Mutex::default(),
         });
-        let followed = Arc::clone(&wan);
+        let router = Arc::clone(&wan);
         tasks.spawn(async move {
             // Refresh eagerly, so that calls waiting on a failed server move to another one.
             while changed.changed().await.is_ok() {
-                drop(followed.routes());
+                drop(router.routes());
             }
         });
         wan
     }
 
     /// Returns the client for a remote datacenter's servers.
-    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
+    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
         let remote = self
             .routes()
-            .peers
+            .datacenters
             .get(datacenter)
             .map(|it| Arc::clone(&it.remote));
-        let is_of_it = |member: &Member| {
+        let is_in_datacenter = |member: &Member| {
             is_listed(member)
                 && member
                     .tags
@@ -95,9 +95,9 @@ impl Wan {
                     .is_some_and(|it| it == datacenter.as_str())
         };
         match remote {
-            Some(remote) if remote.known() > 0 => Ok(remote),
+            Some(remote) if remote.server_count() > 0 => Ok(remote),
             // A gossip snapshot from before an upgrade lists servers without their ports.
-            _ if self.pool.members().iter().any(is_of_it) => {
+            _ if self.pool.members().iter().any(is_in_datacenter) => {
                 let text = "Remote DC has no server currently reachable";
                 Err(RemoteError::Unavailable(text.to_owned()).into())
             }
@@ -108,14 +108,17 @@ impl Wan {
     /// Returns whether gossip reports all servers of a datacenter as failed, or a call has just
     /// failed on all of them.
     pub(super) fn is_unreachable(&self, datacenter: &Datacenter, consistency: Consistency) -> bool {
-        self.routes().peers.get(datacenter).is_none_or(|peer| {
-            peer.addresses.alive.is_empty() || peer.remote.servers.has_just_failed(consistency)
-        })
+        self.routes()
+            .datacenters
+            .get(datacenter)
+            .is_none_or(|peer| {
+                peer.addresses.alive.is_empty() || peer.remote.servers.failed_recently(consistency)
+            })
     }
 
     /// Returns whether calls to other datacenters use TLS and verify the server.
-    pub(super) fn is_verified(&self) -> bool {
-        self.calls.tls.is_some()
+    pub(super) fn uses_verified_tls(&self) -> bool {
+        self.pool_config.tls.is_some()
     }
 
     /// Returns the routes after syncing them with the pool, so that every listed datacenter can be
@@ -128,31 +131,32 @@ impl Wan {
         if Arc::ptr_eq(&routes.members, &members) {
             return routes;
         }
-        let mut found = addresses(&members);
+        let mut found = addresses_by_datacenter(&members);
         found.remove(&self.config.datacenter);
         for datacenter in found.keys() {
-            let peer = routes.peers.entry(datacenter.clone());
-            peer.or_insert_with(|| self.peer(datacenter));
+            let peer = routes.datacenters.entry(datacenter.clone());
+            peer.or_insert_with(|| self.new_datacenter(datacenter));
         }
-        routes.peers.retain(|datacenter, peer| {
+        routes.datacenters.retain(|datacenter, peer| {
             let new = found.remove(datacenter).unwrap_or_default();
             if new != peer.addresses {
                 peer.remote.servers.set_consul(new.has_consul);
                 peer.remote.servers.set(&new.alive, &new.failed);
                 peer.addresses = new;
             }
-            peer.remote.known() > 0 || Arc::strong_count(&peer.remote) > 1
+            peer.remote.server_count() > 0 || Arc::strong_count(&peer.remote) > 1
         });
         routes.members = members;
         routes
     }
 
-    fn peer(&self, datacenter: &Datacenter) -> Peer {
-        let servers = Servers::of_datacenter(datacenter, &self.calls, &self.metrics, &self.tasks);
-        let remote = Remote::new(servers, Arc::clone(&self.config));
-        Peer {
-            remote: Arc::new(remote.viewing(datacenter.clone())),
-            addresses: Addresses::default(),
+    fn new_datacenter(&self, datacenter: &Datacenter) -> RemoteDatacenter {
+        let servers =
+            Servers::for_datacenter(datacenter, &self.pool_config, &self.metrics, &self.tasks);
+        let remote = Forwarder::new(servers, Arc::clone(&self.config));
+        RemoteDatacenter {
+            remote: Arc::new(remote.with_view_datacenter(datacenter.clone())),
+            addresses: ServerAddresses::default(),
         }
     }
 }
@@ -162,32 +166,32 @@ fn is_listed(member: &Member) -> bool {
 }
 
 /// Groups the servers' RPC addresses by datacenter.
-fn addresses(members: &[Member]) -> BTreeMap<Datacenter, Addresses> {
+fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAddresses> {
     let servers = members
         .iter()
         .filter(|it| is_listed(it))
-        .filter_map(tags::Server::of);
+        .filter_map(tags::Server::from_member);
     let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
-    let mut found: BTreeMap<_, Addresses> = BTreeMap::new();
+    let mut found: BTreeMap<_, ServerAddresses> = BTreeMap::new();
     for server in &servers {
-        let of_datacenter = found.entry(server.datacenter.clone()).or_default();
-        of_datacenter.has_consul |= !server.is_herald();
+        let entry = found.entry(server.datacenter.clone()).or_default();
+        entry.has_consul |= !server.is_herald();
         if is_alive(server) {
-            of_datacenter.alive.push(server.address);
+            entry.alive.push(server.address);
         } else if !servers
             .iter()
             .any(|it| is_alive(it) && it.address == server.address)
         {
             // No live server has taken over this address.
-            of_datacenter.failed.push(server.address);
+            entry.failed.push(server.address);
         }
     }
     found
 }
 
 /// Lists the local datacenter first, then the others by distance.
-pub(super) fn in_order(
+pub(super) fn sorted_by_distance(
     local: Datacenter,
     members: &[Member],
     distance: impl Fn(&str) -> Option<Duration>,
@@ -211,8 +215,8 @@ pub(super) fn in_order(
     // between calls.
     let mut nearest: Option<Duration> = None;
     for (distance, _) in &mut others {
-        let reaches = |it: &Duration| *distance <= it.saturating_add(*it / 5 + SAME_DISTANCE);
-        *distance = *nearest.insert(nearest.filter(reaches).unwrap_or(*distance));
+        let is_close = |it: &Duration| *distance <= it.saturating_add(*it / 5 + DISTANCE_TOLERANCE);
+        *distance = *nearest.insert(nearest.filter(is_close).unwrap_or(*distance));
     }
     others.sort_unstable();
     let others = others.into_iter().map(|(_, datacenter)| datacenter);
@@ -244,17 +248,17 @@ mod tests {
     }
 
     fn names(members: &[Member], distance: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
-        let found = in_order("dc1".parse().unwrap(), members, distance);
+        let found = sorted_by_distance("dc1".parse().unwrap(), members, distance);
         found.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn the_local_datacenter_is_known_without_members() {
+    fn local_datacenter_is_listed_without_members() {
         assert_eq!(names(&[], |_| None), ["dc1"]);
     }
 
     #[test]
-    fn datacenters_stand_by_their_middle_server_and_the_unknown_ones_last() {
+    fn datacenters_sort_by_median_distance_with_unknown_last() {
         use MemberStatus::Alive;
         let members = [
             server("a.far", "far", Alive),
@@ -275,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn datacenters_at_a_similar_distance_stand_by_name() {
+    fn datacenters_at_similar_distance_sort_by_name() {
         let members = ["a", "b", "c"].map(|name| server(name, name, MemberStatus::Alive));
         for (millis, expected) in [
             ([44, 40, 38], ["dc1", "a", "b", "c"]),
@@ -283,15 +287,15 @@ mod tests {
             ([80, 41, 40], ["dc1", "b", "c", "a"]),
         ] {
             let distance = |name: &str| {
-                let place = members.iter().position(|it| it.name == name)?;
-                Some(Duration::from_millis(millis[place]))
+                let position = members.iter().position(|it| it.name == name)?;
+                Some(Duration::from_millis(millis[position]))
             };
             assert_eq!(names(&members, distance), expected);
         }
     }
 
     #[test]
-    fn a_datacenter_goes_when_its_last_server_leaves_and_stays_when_that_fails() {
+    fn datacenter_is_dropped_when_servers_leave_but_not_when_they_fail() {
         let members = [
             server("a.gone", "gone", MemberStatus::Left),
             server("a.failed", "failed", MemberStatus::Failed),

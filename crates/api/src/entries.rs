@@ -9,14 +9,16 @@ use herald_store::State;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Index, NodeId, NodeName, RequestContext};
 
-use super::authorize::{Resource, Right};
+use super::authorize::{Permission, Resource};
 use super::call::{Api, Route};
 use super::error::MethodError;
-use super::forward::Excerpt;
-use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
+use super::forward::CatalogSubset;
+use super::methods::register::{
+    Deregister, Register, deregister_permissions, register_permissions,
+};
 
 /// Maximum number of calls in flight.
-const UNDER_WAY_MAX: usize = 16;
+const MAX_IN_FLIGHT: usize = 16;
 
 /// The target of an operation: a node and one of its entries. `None` means the node and everything
 /// on it.
@@ -28,16 +30,16 @@ impl Api {
     ///
     /// # Errors
     /// [`MethodError`].
-    pub async fn excerpt(
+    pub async fn fetch_catalog(
         &self,
         context: &RequestContext,
-        excerpt: Excerpt<'_>,
+        subset: CatalogSubset<'_>,
     ) -> Result<Arc<State>, MethodError> {
         let route = self.route(context)?;
         self.authorize(
             context,
             &[
-                Resource::NODE.read(excerpt.node()),
+                Resource::NODE.read(subset.node()),
                 Resource::SERVICE.read(""),
             ],
         )?;
@@ -46,8 +48,8 @@ impl Api {
             ..context.clone()
         };
         Ok(match route {
-            Route::Here(server) => server.long_poll(&context, &[]).await?.0,
-            Route::Forward(remote) => Arc::new(remote.excerpt(&context, excerpt).await?),
+            Route::Local(server) => server.blocking_query(&context, &[]).await?.0,
+            Route::Forward(remote) => Arc::new(remote.fetch_subset(&context, subset).await?),
         })
     }
 
@@ -55,7 +57,7 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the caller is not an operator, or if this is a client agent.
-    pub fn replica(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
+    pub fn local_state(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
         self.authorize(context, &[Resource::OPERATOR.read("")])?;
         Ok(self.server()?.reader.state())
     }
@@ -70,21 +72,24 @@ impl Api {
         context: &RequestContext,
         operations: Vec<Operation>,
     ) -> Result<Index, MethodError> {
-        if let Route::Here(server) = self.route(context)? {
-            self.authorize(context, &rights(&operations, &server.reader.state()))?;
+        if let Route::Local(server) = self.route(context)? {
+            self.authorize(
+                context,
+                &required_permissions(&operations, &server.reader.state()),
+            )?;
             return Ok(server.commit(context, operations).await?.0);
         }
-        let machine = operations.iter().find_map(|operation| match operation {
-            Operation::Own(_, id) => Some(*id),
+        let node_id = operations.iter().find_map(|operation| match operation {
+            Operation::CheckOwnership(_, id) => Some(*id),
             _ => None,
         });
         let mut rest = &operations[..];
         while !rest.is_empty() {
-            let together;
-            (together, rest) = rest.split_at(independent(rest));
+            let batch;
+            (batch, rest) = rest.split_at(independent_prefix_len(rest));
             let mut calls = Vec::new();
-            for operation in together {
-                calls.push(self.forward(context, machine, operation.clone()));
+            for operation in batch {
+                calls.push(self.forward(context, node_id, operation.clone()));
             }
             try_join_all(calls).await?;
         }
@@ -94,46 +99,49 @@ impl Api {
     async fn forward(
         &self,
         context: &RequestContext,
-        machine: Option<NodeId>,
+        node_id: Option<NodeId>,
         operation: Operation,
     ) -> Result<(), MethodError> {
         match operation {
             Operation::Register(registration) => {
                 self.write(context, Register::from(*registration)).await
             }
-            Operation::Deregister(what) => self.write(context, Deregister::by(machine, what)).await,
+            Operation::Deregister(deregistration) => {
+                self.write(context, Deregister::with_owner(node_id, deregistration))
+                    .await
+            }
             // The node ID travels with each of the other calls, and only servers mark nodes
             // unreachable.
-            Operation::Own(..) | Operation::Doubt(..) => Ok(()),
+            Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => Ok(()),
         }
     }
 }
 
-fn rights<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Right<'a>> {
-    let rights = operations.iter().flat_map(|operation| match operation {
-        Operation::Register(registration) => rights_to_register(registration, state),
-        Operation::Deregister(what) => rights_to_deregister(what, state),
-        Operation::Own(node, _) => vec![Resource::NODE.read(node.as_str())],
-        Operation::Doubt(..) => vec![Resource::NODE.write("")],
+fn required_permissions<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Permission<'a>> {
+    let permissions = operations.iter().flat_map(|operation| match operation {
+        Operation::Register(registration) => register_permissions(registration, state),
+        Operation::Deregister(deregistration) => deregister_permissions(deregistration, state),
+        Operation::CheckOwnership(node, _) => vec![Resource::NODE.read(node.as_str())],
+        Operation::SetUnreachable(..) => vec![Resource::NODE.write("")],
     });
-    rights.collect()
+    permissions.collect()
 }
 
 /// Returns how many leading operations change distinct entries: at least one, at most
-/// [`UNDER_WAY_MAX`].
-fn independent(operations: &[Operation]) -> usize {
+/// [`MAX_IN_FLIGHT`].
+fn independent_prefix_len(operations: &[Operation]) -> usize {
     let mut seen: HashSet<EntryKey> = HashSet::new();
     let mut nodes: HashSet<NodeName> = HashSet::new();
     for (count, operation) in operations.iter().enumerate() {
-        let touched = touched(operation);
-        let clashes = |(node, entry): &EntryKey| match entry {
+        let touched = touched_entries(operation);
+        let conflicts = |(node, entry): &EntryKey| match entry {
             None => nodes.contains(node),
             Some(_) => {
                 seen.contains(&(node.clone(), entry.clone()))
                     || seen.contains(&(node.clone(), None))
             }
         };
-        if count == UNDER_WAY_MAX || touched.iter().any(clashes) {
+        if count == MAX_IN_FLIGHT || touched.iter().any(conflicts) {
             return count.max(1);
         }
         nodes.extend(touched.iter().map(|(node, _)| node.clone()));
@@ -143,7 +151,7 @@ fn independent(operations: &[Operation]) -> usize {
 }
 
 /// Returns the entries that an operation changes. IDs are case-insensitive, as in the catalog.
-fn touched(operation: &Operation) -> Vec<EntryKey> {
+fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
     let service = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
     let check = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
     match operation {
@@ -171,7 +179,7 @@ fn touched(operation: &Operation) -> Vec<EntryKey> {
         Operation::Deregister(Deregistration::Service(node, id)) => {
             vec![(node.clone(), service(id.as_str()))]
         }
-        Operation::Own(..) | Operation::Doubt(..) => Vec::new(),
+        Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => Vec::new(),
     }
 }
 
@@ -191,20 +199,29 @@ mod tests {
     }
 
     #[test]
-    fn operations_on_different_entries_go_together() {
-        assert_eq!(independent(&[service("a", "x"), service("a", "y")]), 2);
-        assert_eq!(independent(&[node("a"), node("b"), service("c", "x")]), 3);
+    fn operations_on_different_entries_are_batched() {
+        assert_eq!(
+            independent_prefix_len(&[service("a", "x"), service("a", "y")]),
+            2
+        );
+        assert_eq!(
+            independent_prefix_len(&[node("a"), node("b"), service("c", "x")]),
+            3
+        );
         let many: Vec<_> = (0..40).map(|n| service("a", &format!("s{n}"))).collect();
-        assert_eq!(independent(&many), UNDER_WAY_MAX);
+        assert_eq!(independent_prefix_len(&many), MAX_IN_FLIGHT);
     }
 
     #[test]
     fn operations_on_one_entry_keep_their_order() {
-        assert_eq!(independent(&[service("a", "x"), service("A", "X")]), 1);
-        assert_eq!(independent(&[node("a"), service("a", "x")]), 1);
-        assert_eq!(independent(&[service("a", "x"), node("a")]), 1);
         assert_eq!(
-            independent(&[service("b", "x"), service("a", "x"), node("b")]),
+            independent_prefix_len(&[service("a", "x"), service("A", "X")]),
+            1
+        );
+        assert_eq!(independent_prefix_len(&[node("a"), service("a", "x")]), 1);
+        assert_eq!(independent_prefix_len(&[service("a", "x"), node("a")]), 1);
+        assert_eq!(
+            independent_prefix_len(&[service("b", "x"), service("a", "x"), node("b")]),
             2
         );
     }

@@ -2,20 +2,20 @@
 
 use std::fmt::Display;
 
-use herald_raft::{FreshError, ProposeError};
-use herald_rpc::{CallError, CallerError, Fault};
-use herald_store::{Refusal, UnknownKind, catalog};
+use herald_raft::{FreshnessError, ProposeError};
+use herald_rpc::{CallError, CallerError, ServiceError};
+use herald_store::{StoreError, UnknownKind, catalog};
 
-use super::authorize::Denial;
-use super::capacity::FullError;
-use super::turns::TurnError;
+use super::authorize::AccessDenied;
+use super::capacity::TableFullError;
+use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
 
 /// Prefix that each forwarding hop adds to the error of the next.
-pub(super) const HOP: &str = "rpc error making call: ";
+pub(super) const HOP_PREFIX: &str = "rpc error making call: ";
 
 /// Prefix of the error from a server that could not reach the next hop.
-pub(super) const UNREACHED: &str = "rpc error getting client: ";
+pub(super) const UNREACHABLE_PREFIX: &str = "rpc error getting client: ";
 
 /// The failure of a method. No state changed unless a variant says otherwise. The messages match
 /// Consul's.
@@ -29,13 +29,13 @@ pub enum MethodError {
     NoServers,
     /// The caller's token does not allow the call.
     #[error(transparent)]
-    Denied(#[from] Denial),
+    Denied(#[from] AccessDenied),
     /// The request is invalid; a retry fails again.
     #[error("{0}")]
     Invalid(String),
     /// The request is invalid, but clients expect this exact message with Consul's status 500.
     #[error("{0}")]
-    Matched(String),
+    InvalidCompat(String),
     /// The request exceeds a size limit; a retry fails again.
     #[error("{0}")]
     TooLarge(String),
@@ -44,16 +44,16 @@ pub enum MethodError {
     TooMany(String),
     /// The server cannot provide the requested consistency; a retry may succeed.
     #[error(transparent)]
-    Fresh(#[from] FreshError),
+    Consistency(#[from] FreshnessError),
     /// The encode limiter had no capacity for a large response; a retry may succeed.
     #[error(transparent)]
-    Turn(#[from] TurnError),
+    EncodeLimit(#[from] EncodeLimitError),
     /// A table rejected the write.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] StoreError),
     /// A table has no capacity for a new entry.
     #[error(transparent)]
-    Full(#[from] FullError),
+    Full(#[from] TableFullError),
     /// Some servers do not support this kind of operation.
     #[error(transparent)]
     UnknownKind(#[from] UnknownKind),
@@ -62,7 +62,7 @@ pub enum MethodError {
     Propose(#[from] ProposeError),
     /// The name or ID does not resolve to a prepared query.
     #[error(transparent)]
-    Query(#[from] QueryMiss),
+    Query(#[from] QueryLookupError),
     /// A forwarded call failed; the cause says whether the state may have changed.
     #[error(transparent)]
     Remote(#[from] RemoteError),
@@ -70,7 +70,7 @@ pub enum MethodError {
 
 /// Why a name or ID does not resolve to a prepared query. Consul agents match on the messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum QueryMiss {
+pub enum QueryLookupError {
     /// No query has this name or ID.
     #[error("Query not found")]
     NotFound,
@@ -87,7 +87,7 @@ pub enum RemoteError {
     Denied(String),
     /// The request is invalid. No state changed; a retry fails again.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// A table has no capacity for a new entry. No state changed.
     #[error("{0}")]
     Full(String),
@@ -110,33 +110,33 @@ impl MethodError {
 
     /// Classifies an error message received from a server.
     pub(super) fn from_server(text: &str) -> Self {
-        let inner = innermost(text);
+        let inner = strip_hop_prefixes(text);
         if inner == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
         }
-        let mut misses = [QueryMiss::NotFound, QueryMiss::TemplateById].into_iter();
+        let mut misses = [QueryLookupError::NotFound, QueryLookupError::TemplateById].into_iter();
         if let Some(miss) = misses.find(|miss| inner == miss.to_string()) {
             return miss.into();
         }
         let has = |words| inner.contains(words);
         // Check for rejections first: they quote names, which may contain any words.
-        let kind = match is_refusal(inner) {
+        let kind = match is_rejection_message(inner) {
             true if has("_octets_max)") => RemoteError::Full,
             true if has("is reserved by node") => RemoteError::NameTaken,
-            true => RemoteError::Refused,
+            true => RemoteError::Rejected,
             false if has("Permission denied") || has("ACL not found") => RemoteError::Denied,
             false if has("No cluster leader") => RemoteError::Unavailable,
             false => RemoteError::Failed,
         };
-        kind(format!("{HOP}{text}")).into()
+        kind(format!("{HOP_PREFIX}{text}")).into()
     }
 
     /// Returns whether this particular write was rejected, so that an immediate retry would fail
     /// while other writes may succeed.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_rejection(&self) -> bool {
         matches!(
             self,
-            Self::Refused(_) | Self::Remote(RemoteError::Refused(_))
+            Self::Rejected(_) | Self::Remote(RemoteError::Rejected(_))
         ) || self.is_full()
             || self.is_name_taken()
             || self.is_denied()
@@ -149,7 +149,7 @@ impl MethodError {
 
     /// Returns whether the called server does not implement the method.
     pub(super) fn is_unknown_method(&self) -> bool {
-        matches!(self, Self::Remote(RemoteError::Failed(text)) if innermost(text).starts_with("rpc: can't find "))
+        matches!(self, Self::Remote(RemoteError::Failed(text)) if strip_hop_prefixes(text).starts_with("rpc: can't find "))
     }
 
     /// Returns whether a table has no capacity for a new entry.
@@ -161,8 +161,9 @@ impl MethodError {
     pub fn is_name_taken(&self) -> bool {
         matches!(
             self,
-            Self::Refused(Refusal::Catalog(catalog::Refusal::NodeNameTaken { .. }))
-                | Self::Remote(RemoteError::NameTaken(_))
+            Self::Rejected(StoreError::Catalog(
+                catalog::CatalogError::NodeNameTaken { .. }
+            )) | Self::Remote(RemoteError::NameTaken(_))
         )
     }
 }
@@ -170,19 +171,19 @@ impl MethodError {
 /// Reports a server response that cannot be decoded.
 impl From<DecodeError> for MethodError {
     fn from(error: DecodeError) -> Self {
-        RemoteError::Failed(format!("{HOP}{error}")).into()
+        RemoteError::Failed(format!("{HOP_PREFIX}{error}")).into()
     }
 }
 
-impl From<MethodError> for Fault {
+impl From<MethodError> for ServiceError {
     fn from(error: MethodError) -> Self {
-        Self::Answer(error.to_string())
+        Self::Method(error.to_string())
     }
 }
 
 /// Strips the prefixes that forwarding hops have added to a message.
-fn innermost(mut text: &str) -> &str {
-    while let Some(rest) = text.strip_prefix(HOP) {
+fn strip_hop_prefixes(mut text: &str) -> &str {
+    while let Some(rest) = text.strip_prefix(HOP_PREFIX) {
         text = rest;
     }
     text
@@ -190,14 +191,14 @@ fn innermost(mut text: &str) -> &str {
 
 /// Returns whether the message says that a server could not forward the call, as a Consul server
 /// does when its leader is dead.
-pub(super) fn is_lost_hop(text: &str) -> bool {
-    let inner = innermost(text);
-    inner.starts_with(UNREACHED) || (inner != text && inner == "EOF")
+pub(super) fn is_forwarding_failure(text: &str) -> bool {
+    let inner = strip_hop_prefixes(text);
+    inner.starts_with(UNREACHABLE_PREFIX) || (inner != text && inner == "EOF")
 }
 
 /// Returns whether the message says that the request is invalid.
-fn is_refusal(text: &str) -> bool {
-    const BEGINNINGS: [&str; 8] = [
+fn is_rejection_message(text: &str) -> bool {
+    const PREFIXES: [&str; 8] = [
         "failed inserting ",
         "Must provide ",
         "Bad node ID",
@@ -207,7 +208,7 @@ fn is_refusal(text: &str) -> bool {
         "node name ",
         "service name ",
     ];
-    BEGINNINGS.iter().any(|known| text.starts_with(known))
+    PREFIXES.iter().any(|known| text.starts_with(known))
 }
 
 impl From<CallerError> for MethodError {

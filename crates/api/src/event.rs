@@ -3,16 +3,16 @@
 use herald_gossip::membership::EVENT_PREFIX;
 use herald_gossip::pool::{Pool, PoolError};
 
-use super::several;
+use super::multi_error;
 
 /// An event was not sent. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EventError {
     /// The event has no name.
     #[error("Missing name")]
-    Name,
+    MissingName,
     /// The pool rejected the event: it is too large, or the agent is stopping.
-    #[error("{}", unsent(&.0.to_string()))]
+    #[error("{}", broadcast_error_message(&.0.to_string()))]
     Pool(#[source] PoolError),
 }
 
@@ -23,16 +23,16 @@ pub(super) enum EventError {
 /// [`EventError`].
 pub(super) async fn fire(lan: &Pool, name: &str, payload: &[u8]) -> Result<(), EventError> {
     if name.is_empty() {
-        return Err(EventError::Name);
+        return Err(EventError::MissingName);
     }
     let name = format!("{EVENT_PREFIX}{name}");
-    let fired = lan.fire(&name, payload, false).await;
+    let fired = lan.fire_event(&name, payload, false).await;
     fired.map(drop).map_err(EventError::Pool)
 }
 
 /// Formats the error for an event that was not sent, as Consul does.
-pub fn unsent(reason: &str) -> String {
-    several(&[format!(
+pub fn broadcast_error_message(reason: &str) -> String {
+    multi_error(&[format!(
         "error broadcasting event to segment \"\": {reason}"
     )])
 }

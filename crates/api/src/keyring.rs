@@ -17,22 +17,22 @@ use super::wire::{
 use super::{Api, MethodError};
 
 /// Why a remote datacenter is skipped when TLS is not verified.
-const UNVERIFIED: &str = "not asked, since keys travel only over TLS with verified certificates \
+const UNVERIFIED_TLS_MESSAGE: &str = "not asked, since keys travel only over TLS with verified certificates \
     (verify_outgoing and verify_incoming): repeat the command on a server there";
 
 /// Maximum number of members that relay each response.
-pub const RELAY_FACTOR_MAX: u8 = 5;
+pub const MAX_RELAY_FACTOR: u8 = 5;
 
-/// The relay factor exceeds [`RELAY_FACTOR_MAX`]. No member was queried. The message matches
+/// The relay factor exceeds [`MAX_RELAY_FACTOR`]. No member was queried. The message matches
 /// Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]")]
+#[error("Relay factor must be in range: [0, {MAX_RELAY_FACTOR}]")]
 pub struct RelayFactorError;
 
 /// Options of a keyring query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyQueryOptions {
-    /// Number of members that relay each response: 0 to [`RELAY_FACTOR_MAX`].
+    /// Number of members that relay each response: 0 to [`MAX_RELAY_FACTOR`].
     relay_factor: u8,
     /// Whether to query only the LAN pool.
     lan_only: bool,
@@ -45,7 +45,7 @@ impl KeyQueryOptions {
     /// # Errors
     /// [`RelayFactorError`].
     pub fn new(relay_factor: u8, lan_only: bool) -> Result<Self, RelayFactorError> {
-        if relay_factor > RELAY_FACTOR_MAX {
+        if relay_factor > MAX_RELAY_FACTOR {
             return Err(RelayFactorError);
         }
         Ok(Self {
@@ -78,33 +78,38 @@ pub struct PoolKeys {
 impl Api {
     /// Runs a keyring operation on the members of both pools. Returns the WAN pool's result first,
     /// if it was queried, then the LAN pool's, then those of remote datacenters.
-    pub async fn ask_keys(
+    pub async fn query_keyring(
         &self,
         context: &RequestContext,
         membership: &Membership,
         operation: &KeyOperation,
-        asking: KeyQueryOptions,
+        options: KeyQueryOptions,
     ) -> Vec<PoolKeys> {
-        let wan = membership.wan.as_ref().filter(|_| !asking.lan_only);
-        let ask = async |pool: &Pool| pool.keys(operation.clone(), asking.relay_factor).await;
-        let ask_wan = async {
+        let wan = membership.wan.as_ref().filter(|_| !options.lan_only);
+        let query = async |pool: &Pool| {
+            pool.keyring_operation(operation.clone(), options.relay_factor)
+                .await
+        };
+        let query_wan = async {
             match wan {
-                Some(pool) => Some(ask(pool).await),
+                Some(pool) => Some(query(pool).await),
                 None => None,
             }
         };
-        let server = self.server().ok().filter(|_| !asking.lan_only);
+        let server = self.server().ok().filter(|_| !options.lan_only);
         let others = server.iter().flat_map(|server| {
             // The first datacenter is the local one, whose pool is queried directly.
             let others = server.datacenters().into_iter().skip(1);
-            others.map(|it| server.ask_keys_of(it, context, request(operation, asking)))
+            others.map(|it| {
+                server.query_remote_keyring(it, context, encode_request(operation, options))
+            })
         });
         let others = join_all(others.collect::<Vec<_>>());
-        let (wan, lan, others) = tokio::join!(ask_wan, ask(&membership.lan), others);
-        let answer = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
-        let wan = wan.map(|report| answer(true, report));
+        let (wan, lan, others) = tokio::join!(query_wan, query(&membership.lan), others);
+        let result = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
+        let wan = wan.map(|report| result(true, report));
         wan.into_iter()
-            .chain([answer(false, lan)])
+            .chain([result(false, lan)])
             .chain(others)
             .collect()
     }
@@ -112,37 +117,42 @@ impl Api {
 
 impl Server {
     /// Runs the operation on a remote datacenter's LAN pool, through one of its servers.
-    async fn ask_keys_of(
+    async fn query_remote_keyring(
         &self,
         datacenter: Datacenter,
         context: &RequestContext,
         request: Vec<u8>,
     ) -> PoolKeys {
-        let mut answer = PoolKeys::empty(false, &datacenter);
+        let mut result = PoolKeys::empty(false, &datacenter);
         let context = RequestContext {
             datacenter: Some(datacenter.clone()),
             ..context.clone()
         };
-        let asked = async {
-            if !self.across.as_ref().is_some_and(|wan| wan.is_verified()) {
-                return Err(MethodError::invalid(UNVERIFIED));
+        let queried = async {
+            if !self
+                .wan_router
+                .as_ref()
+                .is_some_and(|wan| wan.uses_verified_tls())
+            {
+                return Err(MethodError::invalid(UNVERIFIED_TLS_MESSAGE));
             }
             let remote = self.remote(&datacenter)?;
-            let octets = remote.write(&context, KEYRING_OPERATION, &request).await?;
-            let responses = decode::<KeyringReply<'_>>(&octets)?.responses;
+            let bytes = remote.write(&context, KEYRING_OPERATION, &request).await?;
+            let responses = decode::<KeyringReply<'_>>(&bytes)?.responses;
             let lan = responses.into_iter().find(|response| !response.wan);
-            answer.take(lan.ok_or(MethodError::invalid("its server queried no pool"))?);
+            result
+                .fill_from_response(lan.ok_or(MethodError::invalid("its server queried no pool"))?);
             Ok(())
         };
-        if let Err(error) = asked.await {
-            answer.error = Some(error.to_string());
+        if let Err(error) = queried.await {
+            result.error = Some(error.to_string());
         }
-        answer
+        result
     }
 }
 
 /// Encodes the request to another datacenter.
-fn request(operation: &KeyOperation, asking: KeyQueryOptions) -> Vec<u8> {
+fn encode_request(operation: &KeyOperation, options: KeyQueryOptions) -> Vec<u8> {
     let (name, key): (_, &[u8]) = match operation {
         KeyOperation::List => ("list", &[]),
         KeyOperation::Install(key) => ("install", key),
@@ -153,14 +163,14 @@ fn request(operation: &KeyOperation, asking: KeyQueryOptions) -> Vec<u8> {
         forwarded: true,
         key: BASE64.encode(key).into(),
         operation: name.into(),
-        relay_factor: asking.relay_factor,
+        relay_factor: options.relay_factor,
         ..KeyringRequest::default()
     })
 }
 
 impl PoolKeys {
     /// Returns the pool's name for display.
-    pub fn pool(&self) -> String {
+    pub fn pool_name(&self) -> String {
         if self.wan {
             return "WAN".to_owned();
         }
@@ -168,7 +178,7 @@ impl PoolKeys {
     }
 
     /// Converts the result to its agent RPC form.
-    pub(super) fn response(&self) -> KeyringResponse<'_> {
+    pub(super) fn to_response(&self) -> KeyringResponse<'_> {
         fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
             Map(counts
                 .iter()
@@ -191,7 +201,7 @@ impl PoolKeys {
     }
 
     /// Fills in the result from a remote server's response.
-    fn take(&mut self, response: KeyringResponse<'_>) {
+    fn fill_from_response(&mut self, response: KeyringResponse<'_>) {
         let number = |count: u64| count.try_into().unwrap_or(usize::MAX);
         let counts = |map: Option<Map<'_, u64>>| {
             let pairs = map.unwrap_or_default().0.into_iter();
@@ -221,46 +231,50 @@ impl PoolKeys {
     }
 
     fn new(wan: bool, datacenter: &Datacenter, report: Result<KeyReport, PoolError>) -> Self {
-        let mut answer = Self::empty(wan, datacenter);
+        let mut result = Self::empty(wan, datacenter);
         match report {
-            Ok(report) => answer.count(report),
-            Err(error) => answer.error = Some(error.to_string()),
+            Ok(report) => result.tally(report),
+            Err(error) => result.error = Some(error.to_string()),
         }
-        answer
+        result
     }
 
-    fn count(&mut self, report: KeyReport) {
-        let asked = report.members;
-        self.members = asked;
-        let failures = report.answers.iter().filter(|(_, own)| !own.done).count();
-        self.error = match report.answers.len() {
-            _ if failures > 0 => Some(format!("{failures}/{asked} nodes reported failure")),
-            answered if answered != asked => {
-                Some(format!("{answered}/{asked} nodes reported success"))
+    fn tally(&mut self, report: KeyReport) {
+        let queried = report.members;
+        self.members = queried;
+        let failures = report
+            .responses
+            .iter()
+            .filter(|(_, reply)| !reply.success)
+            .count();
+        self.error = match report.responses.len() {
+            _ if failures > 0 => Some(format!("{failures}/{queried} nodes reported failure")),
+            responded if responded != queried => {
+                Some(format!("{responded}/{queried} nodes reported success"))
             }
             _ => None,
         };
-        for (name, own) in report.answers {
-            if !own.message.is_empty() {
-                self.messages.insert(name, own.message);
+        for (name, reply) in report.responses {
+            if !reply.message.is_empty() {
+                self.messages.insert(name, reply.message);
             }
-            for key in own.keys {
+            for key in reply.keys {
                 *self.keys.entry(key).or_default() += 1;
             }
-            *self.primary_keys.entry(own.primary).or_default() += 1;
+            *self.primary_keys.entry(reply.primary).or_default() += 1;
         }
     }
 }
 
 /// Returns one line for each pool that failed, followed by one for each message from its members.
-pub fn mistakes(answers: &[PoolKeys]) -> Vec<String> {
+pub fn keyring_errors(answers: &[PoolKeys]) -> Vec<String> {
     let mut lines = Vec::new();
-    for answer in answers {
-        let Some(error) = &answer.error else {
+    for result in answers {
+        let Some(error) = &result.error else {
             continue;
         };
-        lines.push(format!("{} error: {error}", answer.pool()));
-        let messages = answer.messages.iter();
+        lines.push(format!("{} error: {error}", result.pool_name()));
+        let messages = result.messages.iter();
         lines.extend(messages.map(|(name, message)| format!("{name}: {message}")));
     }
     lines
@@ -269,23 +283,23 @@ pub fn mistakes(answers: &[PoolKeys]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::several;
-    use herald_gossip::serf::KeyAnswer;
+    use crate::multi_error;
+    use herald_gossip::serf::KeyResponse;
 
-    fn answered(wan: bool, members: usize, answers: &[(&str, KeyAnswer)]) -> PoolKeys {
+    fn pool_keys(wan: bool, members: usize, answers: &[(&str, KeyResponse)]) -> PoolKeys {
         let answers = answers.iter();
         let report = KeyReport {
             members,
-            answers: answers
-                .map(|(name, answer)| ((*name).to_owned(), answer.clone()))
+            responses: answers
+                .map(|(name, result)| ((*name).to_owned(), result.clone()))
                 .collect(),
         };
         PoolKeys::new(wan, &"dc1".parse().unwrap(), Ok(report))
     }
 
-    fn keys(keys: &[&str]) -> KeyAnswer {
-        KeyAnswer {
-            done: true,
+    fn keys(keys: &[&str]) -> KeyResponse {
+        KeyResponse {
+            success: true,
             message: String::new(),
             keys: keys.iter().map(|key| (*key).to_owned()).collect(),
             primary: keys
@@ -295,10 +309,10 @@ mod tests {
         }
     }
 
-    fn refusal(message: &str) -> KeyAnswer {
-        KeyAnswer {
+    fn failure(message: &str) -> KeyResponse {
+        KeyResponse {
             message: message.to_owned(),
-            ..KeyAnswer::default()
+            ..KeyResponse::default()
         }
     }
 
@@ -310,38 +324,38 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_counted_over_the_members() {
+    fn keys_are_counted_across_members() {
         let answers = [("n1", keys(&["YQ==", "Yg=="])), ("n2", keys(&["YQ=="]))];
-        let lan = answered(false, 2, &answers);
-        assert_eq!(mistakes(std::slice::from_ref(&lan)), [""; 0]);
+        let lan = pool_keys(false, 2, &answers);
+        assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.keys, counts(&[("YQ==", 2), ("Yg==", 1)]));
         assert_eq!(lan.primary_keys, counts(&[("YQ==", 2)]));
         assert_eq!((lan.members, lan.messages), (2, BTreeMap::new()));
     }
 
     #[test]
-    fn a_list_that_was_cut_is_no_mistake_but_says_so() {
+    fn truncated_list_is_a_message_not_an_error() {
         let text = "truncated key list response, showing first 2 of 9 keys";
-        let cut = KeyAnswer {
+        let cut = KeyResponse {
             message: text.to_owned(),
             ..keys(&["YQ==", "Yg=="])
         };
-        let lan = answered(false, 1, &[("n1", cut)]);
-        assert_eq!(mistakes(std::slice::from_ref(&lan)), [""; 0]);
+        let lan = pool_keys(false, 1, &[("n1", cut)]);
+        assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.messages["n1"], text);
     }
 
     #[test]
-    fn pools_without_encryption_answer_with_the_errors_of_the_reference() {
+    fn unencrypted_pools_return_consul_errors() {
         let message = "Keyring is empty (encryption not enabled)";
-        let silent = refusal(message);
+        let silent = failure(message);
         let answers = [
-            answered(true, 1, &[("p1.dc1", silent.clone())]),
-            answered(false, 3, &[("p1", silent.clone()), ("a-serf", silent)]),
+            pool_keys(true, 1, &[("p1.dc1", silent.clone())]),
+            pool_keys(false, 3, &[("p1", silent.clone()), ("a-serf", silent)]),
         ];
         assert_eq!(answers[1].primary_keys, counts(&[("", 2)]));
         assert_eq!(
-            several(&mistakes(&answers)),
+            multi_error(&keyring_errors(&answers)),
             "5 errors occurred:\n\
              \t* WAN error: 1/1 nodes reported failure\n\
              \t* p1.dc1: Keyring is empty (encryption not enabled)\n\
@@ -352,11 +366,11 @@ mod tests {
     }
 
     #[test]
-    fn members_that_do_not_answer_are_counted() {
+    fn unresponsive_members_are_counted() {
         let stopped = PoolKeys::new(true, &"dc1".parse().unwrap(), Err(PoolError::Stopped));
-        let silent = [answered(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
+        let silent = [pool_keys(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
         assert_eq!(
-            mistakes(&silent),
+            keyring_errors(&silent),
             [
                 "dc1 (LAN) error: 1/2 nodes reported success",
                 "WAN error: the agent is stopping"
@@ -365,9 +379,9 @@ mod tests {
     }
 
     #[test]
-    fn the_relay_factor_has_a_range() {
-        assert!(KeyQueryOptions::new(RELAY_FACTOR_MAX, true).is_ok());
-        let more = KeyQueryOptions::new(RELAY_FACTOR_MAX + 1, false);
+    fn relay_factor_is_limited() {
+        assert!(KeyQueryOptions::new(MAX_RELAY_FACTOR, true).is_ok());
+        let more = KeyQueryOptions::new(MAX_RELAY_FACTOR + 1, false);
         assert_eq!(more, Err(RelayFactorError));
     }
 }

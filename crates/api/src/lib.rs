@@ -14,7 +14,6 @@
 //! **Invariant**: no method returns rows or changes state before the [`Authorizer`] has been
 //! consulted.
 
-mod answer;
 mod authorize;
 mod cache;
 mod call;
@@ -22,6 +21,7 @@ mod capacity;
 mod config;
 mod confirm;
 mod datacenters;
+pub mod encode_limiter;
 mod entries;
 mod error;
 mod event;
@@ -30,29 +30,33 @@ mod forward;
 mod keyring;
 mod method;
 pub mod methods;
+mod multi_error;
+mod response;
 mod rpc;
 mod selection;
 mod server;
-mod several;
-pub mod turns;
 pub mod views;
 pub mod wire;
 
-pub use self::answer::{Answer, RowIter};
-pub use self::authorize::{AllowAll, Authorizer, Denial, Grants, Resource, Right};
+pub use self::authorize::{
+    AccessDenied, AllowAll, Authorizer, Permission, Resource, TokenPermissions,
+};
 pub use self::call::Api;
-pub use self::capacity::{Budget, Capacity, FullError};
+pub use self::capacity::{Capacity, TableBudget, TableFullError};
 pub use self::config::{Config, Limits};
-pub use self::error::{MethodError, QueryMiss, RemoteError};
-pub use self::event::unsent;
-pub use self::forward::{Excerpt, Servers};
-pub use self::keyring::{KeyQueryOptions, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};
+pub use self::error::{MethodError, QueryLookupError, RemoteError};
+pub use self::event::broadcast_error_message;
+pub use self::forward::{CatalogSubset, Servers};
+pub use self::keyring::{
+    KeyQueryOptions, MAX_RELAY_FACTOR, PoolKeys, RelayFactorError, keyring_errors,
+};
 pub use self::method::{Lookup, Read, Row, Write};
-pub use self::rpc::Methods;
+pub use self::multi_error::multi_error;
+pub use self::response::{ReadResponse, RowIter};
+pub use self::rpc::RpcService;
 pub use self::selection::HealthFilter;
 pub use self::server::ReadMeta;
-pub use self::several::several;
-pub use self::views::{Absent, Failovers, Presence, ViewKey, Views, WantError};
+pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
 pub use herald_raft::ProposeError;
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use herald_store::Scope;
 use herald_store::State;
 use herald_types::{Datacenter, RequestContext};
 
-use super::authorize::{Grants, Right};
+use super::authorize::{Permission, TokenPermissions};
 use super::error::MethodError;
 use super::server::Server;
 use super::wire::{Decode, Encode};
@@ -34,7 +34,7 @@ pub trait Read: Sized + Send + Sync + 'static {
     fn new(request: &Self::Request<'_>) -> Result<Self, MethodError>;
 
     /// Returns the permissions needed to get any response at all. See also [`Row::redact`].
-    fn rights(&self) -> Vec<Right<'_>> {
+    fn required_permissions(&self) -> Vec<Permission<'_>> {
         Vec::new()
     }
 
@@ -43,13 +43,13 @@ pub trait Read: Sized + Send + Sync + 'static {
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
     /// Checks the read against a server's state, for example to reject a read of a missing row.
-    fn admit(&mut self, _: &State, _: &dyn Grants) -> Result<(), MethodError> {
+    fn check_state(&mut self, _: &State, _: &dyn TokenPermissions) -> Result<(), MethodError> {
         Ok(())
     }
 
     /// Estimates the encoding work, in rows. Large responses are encoded on blocking threads, a few
     /// at a time.
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         usize::MAX
     }
 
@@ -62,13 +62,13 @@ pub trait Read: Sized + Send + Sync + 'static {
 
     /// Returns whether a client agent should retain a row from a server, which may have ignored
     /// parts of the request.
-    fn keeps(&self, _: &Self::Row<'_>) -> bool {
+    fn retain_forwarded(&self, _: &Self::Row<'_>) -> bool {
         true
     }
 
     /// Returns whether Consul's servers cannot select these rows, so that a client agent must fetch
     /// their whole catalog.
-    fn consul_cannot_select(&self) -> bool {
+    fn needs_full_catalog_from_consul(&self) -> bool {
         false
     }
 }
@@ -76,7 +76,7 @@ pub trait Read: Sized + Send + Sync + 'static {
 /// One row of the response to a [`Read`].
 pub trait Row: Encode + Serialize {
     /// Removes the parts that the caller may not read. Returns whether the row is visible at all.
-    fn redact(&mut self, grants: &dyn Grants) -> bool;
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool;
 
     /// Replaces the row's addresses with its WAN addresses (`translate_wan_addrs`).
     fn translate(&mut self) {}
@@ -96,10 +96,10 @@ pub trait Write: Sized + Send + Sync + 'static {
     fn new(request: Self::Request<'_>) -> Result<Self, MethodError>;
 
     /// Encodes the request that a client agent forwards.
-    fn request(&self) -> Vec<u8>;
+    fn encode_request(&self) -> Vec<u8>;
 
     /// Returns the permissions needed to perform the write.
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>>;
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
 
     /// Performs the write, usually with [`Server::commit`]. Random IDs and timestamps are generated
     /// here.
@@ -116,16 +116,16 @@ pub trait Lookup: 'static {
     const METHOD: &'static str;
     /// Whether the call is routed to the datacenter named in the request. If not, it is always
     /// answered locally.
-    const HAS_DATACENTER: bool = true;
+    const ROUTED_BY_DATACENTER: bool = true;
 
     /// The response.
     type Reply: for<'a> Decode<'a> + Encode + Serialize + Send;
 
     /// Returns the permission that the caller needs in addition to a valid token.
-    fn rights() -> Option<Right<'static>> {
+    fn required_permission() -> Option<Permission<'static>> {
         None
     }
 
     /// Builds the response from the server's own knowledge.
-    fn answer(server: &Server) -> Self::Reply;
+    fn respond(server: &Server) -> Self::Reply;
 }

@@ -5,45 +5,45 @@ use std::sync::Arc;
 
 use herald_base::msgpack::Writer;
 use herald_gossip::membership::Membership;
-use herald_rpc::{BoxFuture, Call, CallResult, Fault};
+use herald_rpc::{BoxFuture, Call, CallResult, ServiceError};
 use herald_types::RequestContext;
 
-use super::answer::RowIter;
 use super::call::Api;
-use super::error::{MethodError, UNREACHED};
+use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
+use super::error::{MethodError, UNREACHABLE_PREFIX};
 use super::method::{Lookup, Read, Write};
+use super::response::RowIter;
 use super::server::ReadMeta;
-use super::turns::{ROW_OCTETS, Turns};
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, encode};
 
 /// An entry of the method table: the method's name and its handler.
-pub(super) type Method = (
+pub(super) type MethodEntry = (
     &'static str,
-    for<'a> fn(&'a Methods, Call<'a>) -> BoxFuture<'a, CallResult>,
+    for<'a> fn(&'a RpcService, Call<'a>) -> BoxFuture<'a, CallResult>,
 );
 
 /// The agent RPC service of one server.
 #[derive(Clone, Debug)]
-pub struct Methods {
+pub struct RpcService {
     pub(super) api: Api,
     pub(super) membership: Membership,
-    pub(super) turns: Turns,
+    pub(super) limiter: EncodeLimiter,
 }
 
-impl Methods {
+impl RpcService {
     /// Creates a service for `api`. Event and keyring methods use the pools in `membership`.
     pub fn new(api: Api, membership: Membership) -> Self {
         Self {
             api,
             membership,
-            turns: Turns::default(),
+            limiter: EncodeLimiter::default(),
         }
     }
 
     /// Decodes the context of a call, which must name a known datacenter. That error takes
     /// precedence over validation errors, which agents treat as a name that does not exist.
-    pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, Fault> {
-        let context = self.context_of(decode(call)?, call)?;
+    pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, ServiceError> {
+        let context = self.context_from_header(decode(call)?, call)?;
         if context.datacenter.is_none() {
             return Err(MethodError::NoPathToDatacenter.into());
         }
@@ -53,13 +53,17 @@ impl Methods {
 
     /// Builds the context from a header. Refuses to forward a call that came from another
     /// datacenter, since it could loop forever.
-    fn context_of(&self, header: Header<'_>, call: Call<'_>) -> Result<RequestContext, Fault> {
-        let has_crossed = header.shared.has_crossed;
+    fn context_from_header(
+        &self,
+        header: Header<'_>,
+        call: Call<'_>,
+    ) -> Result<RequestContext, ServiceError> {
+        let has_crossed = header.shared.crossed_wan;
         let context = header.into_context(call.peer);
-        if has_crossed && self.api.is_foreign(&context) {
+        if has_crossed && self.api.is_remote(&context) {
             let own = self.api.datacenter();
-            return Err(Fault::Answer(format!(
-                "{UNREACHED}the server at that address belongs to {own}"
+            return Err(ServiceError::Method(format!(
+                "{UNREACHABLE_PREFIX}the server at that address belongs to {own}"
             )));
         }
         Ok(context)
@@ -67,26 +71,26 @@ impl Methods {
 }
 
 /// Returns the table entry for a read.
-pub(super) const fn read<M: Read>() -> Method {
+pub(super) const fn read<M: Read>() -> MethodEntry {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
             let context;
-            let answer = {
+            let response = {
                 let request = decode(call)?;
                 context = methods.context(call)?;
                 methods.api.read::<M>(&context, &request)
             };
-            let answer = answer.await?;
-            let meta = answer.meta;
-            Ok(answer
-                .encode(&methods.turns, move |rows| encode_answer(meta, rows))
+            let response = response.await?;
+            let meta = response.meta;
+            Ok(response
+                .encode(&methods.limiter, move |rows| encode_response(meta, rows))
                 .await?)
         })
     })
 }
 
 /// Returns the table entry for a write.
-pub(super) const fn write<M: Write>() -> Method {
+pub(super) const fn write<M: Write>() -> MethodEntry {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
             let (context, method) = {
@@ -99,11 +103,11 @@ pub(super) const fn write<M: Write>() -> Method {
 }
 
 /// Returns the table entry for a lookup.
-pub(super) const fn lookup<M: Lookup>() -> Method {
+pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
-            let context = methods.context_of(decode(call).unwrap_or_default(), call)?;
-            Ok(encode(&methods.api.look_up::<M>(&context).await?))
+            let context = methods.context_from_header(decode(call).unwrap_or_default(), call)?;
+            Ok(encode(&methods.api.lookup::<M>(&context).await?))
         })
     })
 }
@@ -117,22 +121,22 @@ pub(super) fn token(call: Call<'_>) -> Option<Arc<str>> {
 }
 
 /// Decodes the request of a call. A failure closes the call's stream.
-pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, Fault> {
-    wire::decode(call.body).map_err(|error| Fault::Call(error.to_string()))
+pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, ServiceError> {
+    wire::decode(call.body).map_err(|error| ServiceError::BadRequest(error.to_string()))
 }
 
 /// Encodes a response as one map with sorted keys: the fields of `meta`, with the rows at their
 /// sorted position.
-fn encode_answer<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
+fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     let (meta, mut fields) = (QueryMeta::from(meta), Vec::new());
     // Preallocating a few rows saves a small response nine reallocations.
-    let mut out = Vec::with_capacity(4 * ROW_OCTETS);
-    meta.give(&mut fields);
+    let mut out = Vec::with_capacity(4 * TYPICAL_ROW_BYTES);
+    meta.collect_fields(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
     let mut writer = Writer::old(&mut out);
     writer.map(fields.len() + 1);
     wire::record::write_pairs(before, &mut writer);
-    writer.text(M::FIELD);
+    writer.string(M::FIELD);
 
     let (start, mut count) = (out.len(), 0);
     for row in rows {

@@ -12,22 +12,22 @@ use rand::RngExt;
 use herald_base::clock;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
-use herald_raft::{FreshError, Raft};
+use herald_raft::{FreshnessError, Raft};
 use herald_store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher, failover};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::capacity::Capacity;
 use super::config::Config;
-use super::datacenters::{Wan, in_order};
+use super::datacenters::{WanRouter, sorted_by_distance};
 use super::error::{MethodError, RemoteError};
-use super::forward::Remote;
+use super::forward::Forwarder;
 use super::wire::QueryMeta;
 
 /// The last contact reported if there has been none: the longest duration that agents can decode.
-const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
+const NO_CONTACT: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
 /// Maximum wait of a read whose index is ahead of the latest applied index.
-pub(super) const AHEAD_WAIT: Duration = Duration::from_secs(1);
+pub(super) const FUTURE_INDEX_WAIT: Duration = Duration::from_secs(1);
 
 /// Maximum wait of a stale read on a server without a leader; jitter can double it. The caller may
 /// then retry on a server that still sees changes.
@@ -45,9 +45,9 @@ pub struct Server {
     /// `None` if the API runs without gossip.
     pub(super) membership: Option<Membership>,
     /// The other servers, or `None` if the API runs without the agent RPC.
-    pub(super) others: Option<Remote>,
+    pub(super) peers: Option<Forwarder>,
     /// Routes to remote datacenters, or `None` if this server is not in the WAN pool.
-    pub(super) across: Option<Arc<Wan>>,
+    pub(super) wan_router: Option<Arc<WanRouter>>,
     pub(super) capacity: Arc<Capacity>,
     /// The newest operation kind that all servers can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
@@ -70,10 +70,10 @@ pub struct ReadMeta {
 
 impl ReadMeta {
     /// The metadata of a server that has no state and has never heard from a leader.
-    pub const UNHEARD: Self = Self {
+    pub const NEVER_CONTACTED: Self = Self {
         index: Index(1),
         known_leader: false,
-        last_contact: NEVER,
+        last_contact: NO_CONTACT,
         cache_age: None,
     };
 }
@@ -97,9 +97,9 @@ impl Server {
     }
 
     /// Returns the client for a remote datacenter's servers.
-    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
+    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
         let wan = self
-            .across
+            .wan_router
             .as_ref()
             .ok_or(MethodError::NoPathToDatacenter)?;
         wan.remote(datacenter)
@@ -112,7 +112,7 @@ impl Server {
         let Some(pool) = self.wan() else {
             return vec![local];
         };
-        in_order(local, &pool.members(), |name| pool.round_trip(name))
+        sorted_by_distance(local, &pool.members(), |name| pool.round_trip(name))
     }
 
     /// Returns the state once the index of `scopes` exceeds `context.index`, or the wait times out.
@@ -121,36 +121,36 @@ impl Server {
     /// at the next change or after a second, so that its client starts over.
     ///
     /// # Errors
-    /// [`FreshError::NoLeader`] within 2 s of this server losing the leader. Safe to retry. A stale
+    /// [`FreshnessError::NoLeader`] within 2 s of this server losing the leader. Safe to retry. A stale
     /// read instead returns at that point and reports no known leader.
-    pub(super) async fn long_poll(
+    pub(super) async fn blocking_query(
         &self,
         context: &RequestContext,
         scopes: &[Scope],
-    ) -> Result<(Arc<State>, ReadMeta), FreshError> {
-        let mut meta = self.refresh(context.consistency).await?;
-        let (begin, mut wait) = (clock::now(), self.config.jittered_wait(context));
+    ) -> Result<(Arc<State>, ReadMeta), FreshnessError> {
+        let mut meta = self.ensure_consistency(context.consistency).await?;
+        let (start, mut wait) = (clock::now(), self.config.jittered_wait(context));
         if !meta.known_leader {
             wait = wait.min(LEADERLESS_WAIT.mul_f64(rand::rng().random_range(1.0..2.0)));
         }
-        let mut seen = context.index.filter(|index| *index > Index::ZERO);
+        let mut min_index = context.index.filter(|index| *index > Index::ZERO);
         loop {
             // Subscribe before loading the state, or a change between the two would be missed.
-            let watched = scopes.iter().filter(|_| seen.is_some());
+            let watched = scopes.iter().filter(|_| min_index.is_some());
             let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
             let state = self.reader.state();
             let indexes = scopes.iter().map(|scope| state.index_of(scope));
             let index = indexes.max().unwrap_or(Index(1));
-            let Some(last) = seen.filter(|last| index <= *last) else {
+            let Some(last) = min_index.filter(|last| index <= *last) else {
                 return Ok((state, ReadMeta { index, ..meta }));
             };
             // Release the state while waiting, or the query would pin an old version in memory.
             drop(state);
             let is_ahead = || last > self.reader.applied().max(Index(1));
             let was_ahead = is_ahead();
-            let limit = if was_ahead { AHEAD_WAIT } else { wait };
-            let deadline = begin + wait.min(limit);
-            let is_over = tokio::select! {
+            let limit = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
+            let deadline = start + wait.min(limit);
+            let is_done = tokio::select! {
                 biased;
                 changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
                     // A server that was merely lagging may have caught up by now, and then keeps
@@ -161,10 +161,10 @@ impl Server {
                 // that their lock is gone, so it must end rather than wait.
                 () = self.raft.leader_lost(), if meta.known_leader => true,
             };
-            if is_over {
+            if is_done {
                 // A response after a long wait must be as consistent as an immediate one.
-                meta = self.refresh(context.consistency).await?;
-                seen = None;
+                meta = self.ensure_consistency(context.consistency).await?;
+                min_index = None;
             }
         }
     }
@@ -178,11 +178,15 @@ impl Server {
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest = self.newest_kind.load(Ordering::Relaxed);
         let command = Command::new(rand::rng().random(), operations);
-        let mut command = failover::with_policies(command).fit(newest)?;
-        let entering = self.capacity.admit(&self.reader, &mut command.operations)?;
-        match self.raft.propose_with(context, command, entering).await? {
+        let mut command = failover::with_policies(command).downgrade_to(newest)?;
+        let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
+        match self
+            .raft
+            .propose_with_guard(context, command, permits)
+            .await?
+        {
             Outcome::Applied { index, replies } => Ok((index, replies)),
-            Outcome::Refused(refusal) => Err(refusal.into()),
+            Outcome::Refused(error) => Err(error.into()),
         }
     }
 
@@ -206,27 +210,27 @@ impl Server {
     /// # Errors
     /// Fails if there is no leader or the leader returns an error. If the connection broke, the
     /// leader may have executed the call.
-    pub(super) async fn ask_leader(
+    pub(super) async fn call_leader(
         &self,
         context: &RequestContext,
         method: &str,
         request: impl FnOnce() -> Vec<u8>,
     ) -> Result<Option<Vec<u8>>, MethodError> {
         // This waits out an election, and detects a deposed leader.
-        self.raft.fresh(Consistency::Default).await?;
+        self.raft.wait_until_fresh(Consistency::Default).await?;
         let status = self.raft.status();
-        if status.leads() {
+        if status.is_leader() {
             return Ok(None);
         }
-        let (Some(others), Some(leader)) = (&self.others, status.leader_address) else {
-            return Err(FreshError::NoLeader.into());
+        let (Some(peers), Some(leader)) = (&self.peers, status.leader_address) else {
+            return Err(FreshnessError::NoLeader.into());
         };
         let context = RequestContext {
             deadline: context.deadline.or(Some(LEADER_TIMEOUT)),
             ..context.clone()
         };
-        let answer = others.read_at(leader, &context, method, &request()).await;
-        answer.map(Some).map_err(|error| match error {
+        let response = peers.read_at(leader, &context, method, &request()).await;
+        response.map(Some).map_err(|error| match error {
             // The HTTP status must not depend on which server received the request.
             MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
             error => error,
@@ -234,7 +238,10 @@ impl Server {
     }
 
     /// Waits until this server's state is as fresh as `consistency` requires.
-    pub(super) async fn refresh(&self, consistency: Consistency) -> Result<ReadMeta, FreshError> {
+    pub(super) async fn ensure_consistency(
+        &self,
+        consistency: Consistency,
+    ) -> Result<ReadMeta, FreshnessError> {
         let mut meta = ReadMeta {
             index: Index(1),
             known_leader: true,
@@ -243,14 +250,14 @@ impl Server {
         };
         let status = self.raft.status();
         if consistency != Consistency::Stale {
-            self.raft.fresh(consistency).await?;
+            self.raft.wait_until_fresh(consistency).await?;
         } else if status.has_state(self.raft.id()) {
             meta.known_leader = status.leader.is_some() && !status.leader_lost;
-            meta.last_contact = status.last_contact(clock::now()).unwrap_or(NEVER);
+            meta.last_contact = status.last_contact(clock::now()).unwrap_or(NO_CONTACT);
         } else {
             // This server has no state yet. The cluster's state was never empty, so even a stale
             // read must wait.
-            self.raft.fresh(Consistency::Default).await?;
+            self.raft.wait_until_fresh(Consistency::Default).await?;
         }
         Ok(meta)
     }

@@ -15,9 +15,9 @@ use herald_types::{
     Address, Consistency, Index, Meta, Node, RequestContext, Service, ServiceName, Weights,
 };
 
-use super::answer::Answer;
 use super::methods::health::ServiceNodes;
-use super::server::AHEAD_WAIT;
+use super::response::ReadResponse;
+use super::server::FUTURE_INDEX_WAIT;
 use super::wire::ServiceRequest;
 use super::*;
 
@@ -26,12 +26,12 @@ const WAIT: Duration = Duration::from_secs(160);
 async fn api(tasks: &Tasks) -> Api {
     let (writer, reader) = open_server();
     let metrics = Metrics::new();
-    let proposer = raft::alone(writer, &metrics, tasks).await;
+    let proposer = raft::start_single_node(writer, &metrics, tasks).await;
     let config = Config {
         datacenter: "dc1".parse().unwrap(),
         address: (Ipv4Addr::LOCALHOST, 8300).into(),
-        wait_default: Duration::from_secs(300),
-        wait_max: Duration::from_secs(600),
+        default_query_time: Duration::from_secs(300),
+        max_query_time: Duration::from_secs(600),
         translate_wan_addrs: false,
         limits: crate::Limits::default(),
     };
@@ -56,7 +56,7 @@ fn register(service: &str, port: u16) -> Vec<Operation> {
         weights: Weights::default(),
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     };
     vec![Operation::Register(Box::new(Registration {
         node,
@@ -78,7 +78,7 @@ fn add_check(operations: &mut [Operation], id: &str, service: &str) {
             service_id: Some(service.parse().unwrap()),
             check_type: herald_types::CheckType::Unknown,
             definition: None,
-            rest: None,
+            passthrough: None,
         });
     }
 }
@@ -87,7 +87,7 @@ fn add_check(operations: &mut [Operation], id: &str, service: &str) {
 async fn read_web(
     api: &Api,
     context: &RequestContext,
-) -> Result<Answer<ServiceNodes>, MethodError> {
+) -> Result<ReadResponse<ServiceNodes>, MethodError> {
     let request = ServiceRequest {
         service_name: "web".into(),
         ..ServiceRequest::default()
@@ -120,7 +120,7 @@ macro_rules! still_waits {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_seen_everywhere() {
+async fn acknowledged_write_is_visible_in_state_and_dns() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let web: ServiceName = "web".parse().unwrap();
@@ -148,21 +148,21 @@ async fn what_was_acknowledged_is_seen_everywhere() {
 }
 
 #[tokio::test]
-async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
+async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     write(&api, register("web", 1)).await;
-    api.capacity().catalog.set_octets_max(1);
-    let refused = async |operations| {
+    api.capacity().catalog.set_max_bytes(1);
+    let rejected = async |operations| {
         let context = RequestContext::default();
         let error = api.apply(&context, operations).await.unwrap_err();
-        assert!(error.is_refusal() && error.is_full(), "{error}");
+        assert!(error.is_rejection() && error.is_full(), "{error}");
         // A client agent sees only the message.
-        let told = MethodError::from_server(&error.to_string());
-        assert!(told.is_full());
+        let parsed = MethodError::from_server(&error.to_string());
+        assert!(parsed.is_full());
         error.to_string()
     };
-    let text = refused(register("db", 1)).await;
+    let text = rejected(register("db", 1)).await;
     assert!(
         text.starts_with("failed inserting service \"db\": "),
         "{text}"
@@ -173,7 +173,7 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
     );
     let mut checked = register("web", 1);
     add_check(&mut checked, "c", "web");
-    let text = refused(checked).await;
+    let text = rejected(checked).await;
     assert!(text.starts_with("failed inserting check \"c\": "), "{text}");
     write(&api, register("web", 2)).await;
     let mut maintained = register("web", 2);
@@ -185,28 +185,28 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
         vec![Operation::Deregister(Deregistration::Node(node))],
     )
     .await;
-    assert_eq!(api.reader().catalog().octets(), 0);
-    let text = refused(register("web", 1)).await;
+    assert_eq!(api.reader().catalog().bytes(), 0);
+    let text = rejected(register("web", 1)).await;
     assert!(text.starts_with("failed inserting node \"n1\": "), "{text}");
-    api.capacity().catalog.set_octets_max(0);
+    api.capacity().catalog.set_max_bytes(0);
     write(&api, register("db", 1)).await;
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 
 #[tokio::test]
-async fn a_refused_write_says_why() {
+async fn rejected_write_returns_the_store_error() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let mut operations = register("web", 1);
     add_check(&mut operations, "c", "other");
     let context = RequestContext::default();
-    let refused = api.apply(&context, operations).await;
-    assert!(matches!(refused, Err(MethodError::Refused(_))));
+    let rejected = api.apply(&context, operations).await;
+    assert!(matches!(rejected, Err(MethodError::Rejected(_))));
     assert_eq!(api.reader().catalog().nodes().count(), 0);
 }
 
 #[tokio::test]
-async fn another_datacenter_is_not_reached() {
+async fn unknown_datacenter_is_an_error() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let context = RequestContext {
@@ -220,7 +220,7 @@ async fn another_datacenter_is_not_reached() {
 }
 
 #[tokio::test]
-async fn a_read_without_an_index_does_not_wait() {
+async fn read_without_index_does_not_block() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     for index in [None, Some(Index::ZERO)] {
@@ -228,13 +228,13 @@ async fn a_read_without_an_index_does_not_wait() {
             index,
             ..RequestContext::default()
         };
-        let answer = read_web(&api, &context).await.unwrap();
-        assert_eq!(answer.meta.index, Index(1));
+        let response = read_web(&api, &context).await.unwrap();
+        assert_eq!(response.meta.index, Index(1));
     }
 }
 
 #[tokio::test]
-async fn a_waiting_read_wakes_for_its_key_alone() {
+async fn blocking_query_wakes_only_for_its_scope() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let index = write(&api, register("web", 1)).await;
@@ -245,24 +245,24 @@ async fn a_waiting_read_wakes_for_its_key_alone() {
     write(&api, register("web", 1)).await;
     assert!(still_waits!(&mut read));
     let changed = write(&api, register("web", 2)).await;
-    let answer = read.await.unwrap();
-    assert_eq!(answer.meta.index, changed);
-    let port = answer.encode_now(|mut rows| Some(rows.next()?.service?.port));
+    let response = read.await.unwrap();
+    assert_eq!(response.meta.index, changed);
+    let port = response.encode_now(|mut rows| Some(rows.next()?.service?.port));
     assert_eq!(port, Ok(Some(2)));
 }
 
 #[tokio::test]
-async fn a_change_since_the_index_is_answered_at_once() {
+async fn blocking_query_returns_immediately_after_a_missed_change() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let first = write(&api, register("web", 1)).await;
     let second = write(&api, register("web", 2)).await;
-    let answer = read_web(&api, &blocking(first)).await;
-    assert_eq!(answer.unwrap().meta.index, second);
+    let response = read_web(&api, &blocking(first)).await;
+    assert_eq!(response.unwrap().meta.index, second);
 }
 
 #[tokio::test]
-async fn a_service_that_appears_and_goes_wakes_its_readers() {
+async fn blocking_query_wakes_when_service_is_added_or_removed() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     write(&api, register("other", 1)).await;
@@ -287,39 +287,42 @@ mod waits {
     use super::*;
 
     /// Returns how long a read with `context` takes when nothing changes, and its index.
-    async fn time(context: RequestContext) -> (Duration, Index) {
+    async fn timed_read(context: RequestContext) -> (Duration, Index) {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         // The paused clock advances only when all tasks are idle, so setup is not counted.
         let start = clock::now();
-        let answer = read_web(&api, &context).await.unwrap();
-        (clock::now() - start, answer.meta.index)
+        let response = read_web(&api, &context).await.unwrap();
+        (clock::now() - start, response.meta.index)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_that_passes_answers_the_same_index() {
+    async fn timed_out_query_returns_the_same_index() {
         for _ in 0..20 {
-            let (took, index) = time(blocking(Index(1))).await;
-            assert!((WAIT..=WAIT * 17 / 16 + Duration::from_millis(1)).contains(&took));
+            let (elapsed, index) = timed_read(blocking(Index(1))).await;
+            assert!((WAIT..=WAIT * 17 / 16 + Duration::from_millis(1)).contains(&elapsed));
             assert_eq!(index, Index(1));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_index_beyond_the_newest_is_answered_with_a_smaller_one_after_a_second() {
-        let (took, index) = time(blocking(Index(1_000))).await;
-        assert!((AHEAD_WAIT..AHEAD_WAIT * 2).contains(&took), "{took:?}");
+    async fn future_index_returns_a_lower_index_after_a_second() {
+        let (elapsed, index) = timed_read(blocking(Index(1_000))).await;
+        assert!(
+            (FUTURE_INDEX_WAIT..FUTURE_INDEX_WAIT * 2).contains(&elapsed),
+            "{elapsed:?}"
+        );
         assert_eq!(index, Index(1));
         // A shorter wait times out first.
         let short = RequestContext {
             wait: Some(Duration::from_millis(100)),
             ..blocking(Index(1_000))
         };
-        assert!(time(short).await.0 < Duration::from_millis(200));
+        assert!(timed_read(short).await.0 < Duration::from_millis(200));
     }
 
     #[tokio::test]
-    async fn an_index_beyond_the_newest_is_answered_at_the_next_change() {
+    async fn future_index_returns_at_the_next_change() {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         write(&api, register("web", 1)).await;
@@ -331,7 +334,7 @@ mod waits {
     }
 
     #[tokio::test]
-    async fn a_read_that_was_ahead_of_a_server_which_catches_up_waits_on() {
+    async fn query_keeps_blocking_when_a_lagging_server_catches_up() {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         let known = write(&api, register("web", 1)).await;
@@ -346,15 +349,15 @@ mod waits {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_wait_and_a_zero_wait_are_the_default_and_a_long_one_is_cut() {
+    async fn wait_time_has_a_default_and_a_maximum() {
         for (wait, expected) in [(None, 300), (Some(0), 300), (Some(9_999), 600)] {
             let context = RequestContext {
                 wait: wait.map(Duration::from_secs),
                 ..blocking(Index(1))
             };
-            let (took, _) = time(context).await;
+            let (elapsed, _) = timed_read(context).await;
             let expected = Duration::from_secs(expected);
-            assert!((expected..=expected * 17 / 16 + Duration::from_millis(1)).contains(&took));
+            assert!((expected..=expected * 17 / 16 + Duration::from_millis(1)).contains(&elapsed));
         }
     }
 }
@@ -363,7 +366,7 @@ impl Api {
     /// Creates the API of a client agent that knows no servers.
     pub fn client(config: Config) -> Self {
         let pools = herald_rpc::PoolConfig::default();
-        Self::through(config, Servers::new(&pools, &Metrics::new(), &Tasks::new()))
+        Self::for_client(config, Servers::new(&pools, &Metrics::new(), &Tasks::new()))
     }
 
     /// Returns a server's state reader, bypassing the authorizer.

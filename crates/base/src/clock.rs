@@ -57,14 +57,14 @@ impl Utc {
     pub fn new(since_epoch: Duration) -> Self {
         let seconds = since_epoch.as_secs();
         Self {
-            date: date(seconds / 86_400),
+            date: date_from_days(seconds / 86_400),
             time: (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60),
             milliseconds: since_epoch.subsec_millis(),
         }
     }
 
     /// Converts a timestamp. Returns `None` if the timestamp is unknown.
-    pub fn of(time: Timestamp) -> Option<Self> {
+    pub fn from_timestamp(time: Timestamp) -> Option<Self> {
         time.known()
             .map(|it| Self::new(Duration::from_millis(it.0)))
     }
@@ -88,7 +88,7 @@ impl fmt::Display for Utc {
 }
 
 /// Returns the Gregorian year, month and day that is `days` after 1970-01-01.
-fn date(days: u64) -> (u64, u64, u64) {
+fn date_from_days(days: u64) -> (u64, u64, u64) {
     // Counted in years that begin in March, the leap day is the last of its year, and months follow
     // a pattern of 153 days for every five.
     let days = days + 719_468;
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_in_utc() {
+    fn formats_times_in_utc() {
         for (milliseconds, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_123, "2000-02-29T00:00:00.123Z"),

@@ -43,12 +43,12 @@ impl Tasks {
 
     /// Boxes the future so that all tasks have one type. The runtime is monomorphised for each
     /// future type, which would otherwise take a fortieth of the binary.
-    fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, ends_at_stop: bool) {
+    fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, cancel_on_stop: bool) {
         let stop = self.stop.clone();
         #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
         drop(tokio::spawn(self.tracker.track_future(async move {
             tokio::select! {
-                () = stop.cancelled(), if ends_at_stop => {}
+                () = stop.cancelled(), if cancel_on_stop => {}
                 () = future => {}
             }
         })));
@@ -72,7 +72,7 @@ impl Tasks {
 
     /// Returns a child set. Cancelling its [`Tasks::stopping`] token stops only the child's tasks.
     #[must_use]
-    pub fn part(&self) -> Self {
+    pub fn child(&self) -> Self {
         Self {
             stop: self.stop.child_token(),
             ..self.clone()
@@ -95,15 +95,15 @@ impl Tasks {
         // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
         // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
-        let joining = std::thread::Builder::new()
+        let joiner = std::thread::Builder::new()
             .name("herald-join".to_owned())
             .spawn(join);
-        let ended = async {
+        let finished = async {
             self.tracker.wait().await;
-            let wait = move || joining.is_ok() && all_joined.recv_timeout(limit).unwrap_or(false);
+            let wait = move || joiner.is_ok() && all_joined.recv_timeout(limit).unwrap_or(false);
             tokio::task::spawn_blocking(wait).await.unwrap_or(false)
         };
-        tokio::time::timeout(limit, ended).await.unwrap_or(false)
+        tokio::time::timeout(limit, finished).await.unwrap_or(false)
     }
 
     /// Locks the thread list, ignoring poisoning.
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn stopping_ends_tasks_and_threads() {
+    async fn stop_ends_tasks_and_threads() {
         let tasks = Tasks::new();
         tasks.spawn(std::future::pending());
         let stopping = tasks.stopping();
@@ -132,11 +132,11 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_does_not_end_keeps_nobody() {
-        let (release, held) = mpsc::sync_channel::<()>(0);
+    fn stuck_thread_does_not_block_shutdown() {
+        let (release, blocked) = mpsc::sync_channel::<()>(0);
         let tasks = Tasks::new();
         let stuck = move || {
-            let _ = held.recv();
+            let _ = blocked.recv();
         };
         tasks.spawn_thread("stuck", stuck).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -77,7 +77,7 @@ impl<T> Histogram<T> {
             seen += u128::from(*count);
             seen >= wanted.max(1)
         });
-        reached.map_or(0, least)
+        reached.map_or(0, lower_bound)
     }
 }
 
@@ -100,7 +100,7 @@ fn bucket(value: u64) -> usize {
 }
 
 /// Returns the smallest value in a bucket.
-fn least(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     let bucket = u64::try_from(bucket).unwrap_or(u64::MAX);
     match (bucket / EXACT).checked_sub(1) {
         Some(power) => (EXACT + bucket % EXACT) << power,
@@ -172,11 +172,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_value_is_in_the_bucket_that_begins_at_or_below_it() {
+    fn bucket_lower_bound_is_within_a_quarter_of_the_value() {
         let powers = (0..64).map(|power| 1_u64 << power);
         let values = powers.flat_map(|power| [power - 1, power, power + power / 3]);
         for value in (0..1_000).chain(values).chain([u64::MAX]) {
-            let begin = least(bucket(value));
+            let begin = lower_bound(bucket(value));
             assert!(
                 begin <= value && value - begin <= value / 4,
                 "{value}: {begin}"
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_right_to_a_quarter() {
+    fn percentiles_are_accurate_to_a_quarter() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
         for value in 1..=1_000 {

@@ -62,7 +62,7 @@ pub struct HttpAddressError(String);
 impl HttpAddress {
     /// Switches to TLS. A Unix socket stays plain, because its traffic never leaves the machine.
     #[must_use]
-    pub fn over_tls(self) -> Self {
+    pub fn with_tls(self) -> Self {
         match self {
             Self::Plain(target) => Self::Secure(target),
             other => other,
@@ -121,7 +121,7 @@ impl FromStr for HttpAddress {
             return Err(invalid());
         }
         let address = Self::Plain(target);
-        Ok(if secure { address.over_tls() } else { address })
+        Ok(if secure { address.with_tls() } else { address })
     }
 }
 
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_with_and_without_scheme() {
+    fn parses_addresses_with_and_without_scheme() {
         for (text, url) in [
             ("127.0.0.1:8500", "http://127.0.0.1:8500/x"),
             ("http://consul.local:80/", "http://consul.local:80/x"),
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn tls_may_be_asked_for_apart_from_the_address_but_not_on_a_unix_socket() {
-        let secure = |text: &str| text.parse::<HttpAddress>().unwrap().over_tls().is_secure();
+    fn with_tls_upgrades_tcp_but_not_unix_socket() {
+        let secure = |text: &str| text.parse::<HttpAddress>().unwrap().with_tls().is_secure();
         assert!(secure("127.0.0.1:8501"));
         assert!(!secure("unix:///run/herald.sock"));
     }

@@ -29,7 +29,7 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
         ("ADDITIONAL", &message.additionals),
     ] {
         if !records.is_empty() {
-            let lines = records.iter().map(line).join("\n");
+            let lines = records.iter().map(format_record).join("\n");
             writeln!(formatter, "\n;; {name} SECTION:\n{lines}")?;
         }
     }
@@ -83,10 +83,10 @@ pub fn mnemonic(code: ResponseCode) -> String {
 
 fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
     writeln!(formatter, ";; OPT PSEUDOSECTION:")?;
-    let (version, octets) = (edns.version(), edns.max_payload());
+    let (version, bytes) = (edns.version(), edns.max_payload());
     writeln!(
         formatter,
-        "; EDNS: version: {version}, flags:; udp: {octets}"
+        "; EDNS: version: {version}, flags:; udp: {bytes}"
     )?;
     for (code, text) in extended_errors(edns) {
         writeln!(formatter, "; EDE: {code}: ({text})")?;
@@ -109,15 +109,15 @@ pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
 }
 
 /// Formats a record as a line of a zone file.
-pub fn line(record: &Record) -> String {
+pub fn format_record(record: &Record) -> String {
     let name = record.name.to_ascii();
     let (ttl, class, kind) = (record.ttl, record.dns_class, record.record_type());
-    let data = data(&record.data);
+    let data = format_rdata(&record.data);
     format!("{name}{}{ttl}\t{class}\t{kind}\t{data}", tabs(&name, 0, 3))
 }
 
 /// Formats a record's data as in a zone file, with strings quoted (RFC 1035 §5.1).
-pub fn data(data: &RData) -> String {
+pub fn format_rdata(data: &RData) -> String {
     let RData::TXT(text) = data else {
         return data.to_string();
     };
@@ -125,13 +125,11 @@ pub fn data(data: &RData) -> String {
 }
 
 fn quote(string: &[u8]) -> String {
-    let escaped = string
-        .iter()
-        .fold(String::new(), |text, octet| match octet {
-            b'"' | b'\\' => text + "\\" + &char::from(*octet).to_string(),
-            0x20..0x7f => text + &char::from(*octet).to_string(),
-            _ => text + &format!("\\{octet:03}"),
-        });
+    let escaped = string.iter().fold(String::new(), |text, byte| match byte {
+        b'"' | b'\\' => text + "\\" + &char::from(*byte).to_string(),
+        0x20..0x7f => text + &char::from(*byte).to_string(),
+        _ => text + &format!("\\{byte:03}"),
+    });
     format!("\"{escaped}\"")
 }
 
@@ -150,6 +148,6 @@ mod tests {
     #[test]
     fn strings_are_quoted_and_escaped() {
         let text = RData::TXT(TXT::from_bytes(vec![b"a=\"b\"", b"\xff x"]));
-        assert_eq!(data(&text), r#""a=\"b\"" "\255 x""#);
+        assert_eq!(format_rdata(&text), r#""a=\"b\"" "\255 x""#);
     }
 }

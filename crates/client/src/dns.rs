@@ -22,7 +22,7 @@ use super::{Transport, dig};
 pub struct Question {
     name: Name,
     record_type: RecordType,
-    edns_octets: Option<u16>,
+    edns_size: Option<u16>,
 }
 
 /// The string is not a valid question. Nothing was sent.
@@ -45,7 +45,7 @@ impl FromStr for Question {
         Ok(Self {
             name,
             record_type: record_type.trim().parse().map_err(|_| error())?,
-            edns_octets: None,
+            edns_size: None,
         })
     }
 }
@@ -53,8 +53,8 @@ impl FromStr for Question {
 impl Question {
     /// Adds an OPT record (RFC 6891) that advertises a UDP payload size of `bytes`.
     #[must_use]
-    pub fn with_edns(mut self, octets: u16) -> Self {
-        self.edns_octets = Some(octets);
+    pub fn with_edns(mut self, bytes: u16) -> Self {
+        self.edns_size = Some(bytes);
         self
     }
 
@@ -63,9 +63,9 @@ impl Question {
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
         message.add_query(Query::query(self.name.clone(), self.record_type));
-        if let Some(octets) = self.edns_octets {
+        if let Some(bytes) = self.edns_size {
             let mut edns = Edns::new();
-            edns.set_max_payload(octets);
+            edns.set_max_payload(bytes);
             message.set_edns(edns);
         }
         message
@@ -74,7 +74,7 @@ impl Question {
 
 /// Why a DNS query failed.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum DnsQueryError {
     /// The question cannot be encoded.
     #[error("cannot encode the question: {0}")]
     Encode(#[source] hickory_proto::ProtoError),
@@ -95,7 +95,7 @@ pub struct Answer {
     /// The message.
     pub message: Message,
     /// Its length, in octets.
-    pub octets: usize,
+    pub bytes: usize,
     /// Time since the query was sent.
     pub elapsed: Duration,
     /// The server that answered.
@@ -112,13 +112,16 @@ impl Answer {
 
     /// Returns the data of the answer records of the queried type, as sorted strings.
     pub fn data(&self) -> Vec<String> {
-        let asked = self.message.queries.first().map(|query| query.query_type);
+        let query_type = self.message.queries.first().map(|query| query.query_type);
         let records = self.message.answers.iter();
-        let records = records.filter(|record| Some(record.record_type()) == asked);
-        records.map(|it| dig::data(&it.data)).sorted().collect()
+        let records = records.filter(|record| Some(record.record_type()) == query_type);
+        records
+            .map(|it| dig::format_rdata(&it.data))
+            .sorted()
+            .collect()
     }
 
-    fn services(&self) -> impl Iterator<Item = &SRV> {
+    fn srv_records(&self) -> impl Iterator<Item = &SRV> {
         self.message.answers.iter().filter_map(|it| match &it.data {
             RData::SRV(srv) => Some(srv),
             _ => None,
@@ -127,12 +130,12 @@ impl Answer {
 
     /// Returns the ports of the SRV records in the answer section, sorted.
     pub fn ports(&self) -> Vec<u16> {
-        self.services().map(|srv| srv.port).sorted().collect()
+        self.srv_records().map(|srv| srv.port).sorted().collect()
     }
 
     /// Returns the targets of the SRV records in the answer section, in message order.
     pub fn targets(&self) -> Vec<Name> {
-        self.services().map(|srv| srv.target.clone()).collect()
+        self.srv_records().map(|srv| srv.target.clone()).collect()
     }
 
     /// Returns the address of an SRV target from the additional section.
@@ -165,47 +168,48 @@ impl fmt::Display for Answer {
         let micros = self.elapsed.as_micros();
         writeln!(formatter, "\n;; Query time: {micros} usec")?;
         writeln!(formatter, ";; SERVER: {ip}#{port}({ip}) ({transport})")?;
-        writeln!(formatter, ";; MSG SIZE  rcvd: {}", self.octets)
+        writeln!(formatter, ";; MSG SIZE  rcvd: {}", self.bytes)
     }
 }
 
 /// Time after which an unanswered UDP query is considered lost and sent again.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends one query and waits for its answer. Datagrams can be lost or shed by an overloaded server,
 /// so a UDP query is resent every 500 ms, as resolvers do.
 ///
 /// # Errors
-/// [`AskError`].
-pub async fn ask(
+/// [`DnsQueryError`].
+pub async fn send_query(
     server: SocketAddr,
     transport: Transport,
     question: &Question,
-    limit: Duration,
-) -> Result<Answer, AskError> {
+    timeout: Duration,
+) -> Result<Answer, DnsQueryError> {
     if transport == Transport::Tcp {
-        let mut answers = ask_pipelined(server, std::slice::from_ref(question), limit).await?;
+        let mut answers = send_pipelined(server, std::slice::from_ref(question), timeout).await?;
         return Ok(answers.remove(0));
     }
-    let octets = question.message().to_vec().map_err(AskError::Encode)?;
+    let bytes = question.message().to_vec().map_err(DnsQueryError::Encode)?;
     let started = clock::now();
     let receive = async {
         let socket = connect_udp(server).await?;
         let mut buffer = vec![0; 65_535];
         loop {
-            socket.send(&octets).await?;
-            let Ok(received) = tokio::time::timeout(RETRY, socket.recv(&mut buffer)).await else {
+            socket.send(&bytes).await?;
+            let Ok(received) = tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut buffer)).await
+            else {
                 continue;
             };
             let length = received?;
             let datagram = buffer.get(..length).unwrap_or_default();
             // Ignore datagrams whose id, the first two bytes, is not the query's.
-            if datagram.get(..2) == octets.get(..2) {
+            if datagram.get(..2) == bytes.get(..2) {
                 return Ok(datagram.to_vec());
             }
         }
     };
-    let datagram = within(server, limit, receive).await?;
+    let datagram = with_timeout(server, timeout, receive).await?;
     decode(server, Transport::Udp, &datagram, started.elapsed())
 }
 
@@ -213,29 +217,29 @@ pub async fn ask(
 /// returns the answers in the order of `questions`.
 ///
 /// # Errors
-/// [`AskError`]. One missing answer fails the whole call.
-pub async fn ask_pipelined(
+/// [`DnsQueryError`]. One missing answer fails the whole call.
+pub async fn send_pipelined(
     server: SocketAddr,
     questions: &[Question],
-    limit: Duration,
-) -> Result<Vec<Answer>, AskError> {
+    timeout: Duration,
+) -> Result<Vec<Answer>, DnsQueryError> {
     // Answers are matched by id, so ids must be unique: count up from a random start.
     let first = rand::random::<u16>();
     let ids = |position: usize| first.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     for (position, question) in questions.iter().enumerate() {
         let mut message = question.message();
         message.metadata.id = ids(position);
-        let message = message.to_vec().map_err(AskError::Encode)?;
+        let message = message.to_vec().map_err(DnsQueryError::Encode)?;
         // A message with one question always fits the 16-bit length prefix.
         let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
-        octets.extend_from_slice(&length.to_be_bytes());
-        octets.extend_from_slice(&message);
+        bytes.extend_from_slice(&length.to_be_bytes());
+        bytes.extend_from_slice(&message);
     }
     let started = clock::now();
     let exchange = async {
         let mut stream = TcpStream::connect(server).await?;
-        stream.write_all(&octets).await?;
+        stream.write_all(&bytes).await?;
         let mut answers = Vec::with_capacity(questions.len());
         for _ in questions {
             let mut message = vec![0; usize::from(stream.read_u16().await?)];
@@ -244,7 +248,7 @@ pub async fn ask_pipelined(
         }
         Ok(answers)
     };
-    let mut answers = within(server, limit, exchange)
+    let mut answers = with_timeout(server, timeout, exchange)
         .await?
         .iter()
         .map(|message| decode(server, Transport::Tcp, message, started.elapsed()))
@@ -254,28 +258,28 @@ pub async fn ask_pipelined(
     Ok(answers)
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     server: SocketAddr,
-    limit: Duration,
+    timeout: Duration,
     work: impl Future<Output = std::io::Result<T>>,
-) -> Result<T, AskError> {
-    match tokio::time::timeout(limit, work).await {
-        Ok(result) => result.map_err(|source| AskError::Connection(server, source)),
-        Err(_) => Err(AskError::Timeout(server, limit)),
+) -> Result<T, DnsQueryError> {
+    match tokio::time::timeout(timeout, work).await {
+        Ok(result) => result.map_err(|source| DnsQueryError::Connection(server, source)),
+        Err(_) => Err(DnsQueryError::Timeout(server, timeout)),
     }
 }
 
 fn decode(
     server: SocketAddr,
     transport: Transport,
-    octets: &[u8],
+    bytes: &[u8],
     elapsed: Duration,
-) -> Result<Answer, AskError> {
-    let message =
-        Message::from_vec(octets).map_err(|error| AskError::Decode(server, error.to_string()))?;
+) -> Result<Answer, DnsQueryError> {
+    let message = Message::from_vec(bytes)
+        .map_err(|error| DnsQueryError::Decode(server, error.to_string()))?;
     Ok(Answer {
         message,
-        octets: octets.len(),
+        bytes: bytes.len(),
         elapsed,
         server,
         transport,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Default time to wait for the servers.
-pub const WAIT_DEFAULT: Duration = Duration::from_secs(2);
+pub const DEFAULT_WAIT: Duration = Duration::from_secs(2);
 /// Maximum wait that a caller may request.
-pub const WAIT_MAX: Duration = Duration::from_secs(30);
+pub const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// The live servers, split by whether they have applied the start or end of a drain.
 #[derive(Clone, Debug, Serialize, Deserialize)]

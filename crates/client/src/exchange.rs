@@ -16,11 +16,11 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A connection over TCP, TLS or a Unix socket.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> IoStream for S {}
 
-type Http1Connection = Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>;
+type Http1Connection = Connection<TokioIo<Box<dyn IoStream>>, Full<Bytes>>;
 
 /// A response body. It owns the connection and drives it while being read.
 pub struct Body {
@@ -31,35 +31,37 @@ pub struct Body {
 /// Sends `request` and reads the response head. If `max_head_bytes` is `None`, hyper's default
 /// limit applies.
 pub async fn send(
-    stream: Box<dyn Stream>,
+    stream: Box<dyn IoStream>,
     request: Request<Full<Bytes>>,
-    head_octets_max: Option<usize>,
+    max_head_bytes: Option<usize>,
 ) -> Result<Response<Body>, String> {
     let mut builder = Builder::new();
-    if let Some(octets) = head_octets_max {
-        builder.max_buf_size(octets);
+    if let Some(bytes) = max_head_bytes {
+        builder.max_buf_size(bytes);
     }
-    let opened = builder.handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = opened.map_err(|error| explain(&error))?;
+    let handshake = builder.handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = handshake.map_err(|error| format_error_chain(&error))?;
     let mut connection = connection.fuse();
-    let answer = drive(sender.send_request(request), &mut connection).await;
-    let answer = answer.map_err(|error| explain(&error))?;
-    Ok(answer.map(|frames| Body { frames, connection }))
+    let response = drive(sender.send_request(request), &mut connection).await;
+    let response = response.map_err(|error| format_error_chain(&error))?;
+    Ok(response.map(|frames| Body { frames, connection }))
 }
 
 impl Body {
     /// Reads the next chunk, or returns `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         let frame = drive(self.frames.frame(), &mut self.connection).await;
-        let frame = frame.transpose().map_err(|error| explain(&error))?;
+        let frame = frame
+            .transpose()
+            .map_err(|error| format_error_chain(&error))?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
     /// Reads the whole body, up to `max_bytes`, and shuts the connection down.
-    pub async fn collect(mut self, octets_max: usize) -> Result<Bytes, String> {
-        let body = Limited::new(self.frames, octets_max).collect();
+    pub async fn collect(mut self, max_bytes: usize) -> Result<Bytes, String> {
+        let body = Limited::new(self.frames, max_bytes).collect();
         let body = drive(body, &mut self.connection).await;
-        let body = body.map_err(|error| explain(error.as_ref()))?;
+        let body = body.map_err(|error| format_error_chain(error.as_ref()))?;
         if !self.connection.is_terminated() {
             drop(self.connection.await);
         }
@@ -80,9 +82,9 @@ pub async fn drive<T>(exchange: impl Future<Output = T>, connection: impl Future
 
 /// The method and URL of a request, as shown in error messages.
 #[derive(Clone, Debug)]
-pub struct Call(pub Method, pub String);
+pub struct RequestLabel(pub Method, pub String);
 
-impl fmt::Display for Call {
+impl fmt::Display for RequestLabel {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let method = self.0.as_str();
         let (first, rest) = method.split_at(1.min(method.len()));
@@ -91,7 +93,7 @@ impl fmt::Display for Call {
 }
 
 /// Formats an I/O error as Go does.
-pub fn reason(error: &io::Error) -> String {
+pub fn format_io_error(error: &io::Error) -> String {
     let text = error.to_string();
     let end = text.find(" (os error").unwrap_or(text.len());
     let text = text.get(..end).unwrap_or(&text).to_lowercase();
@@ -102,7 +104,7 @@ pub fn reason(error: &io::Error) -> String {
 }
 
 /// Formats an error with its causes, outermost first.
-fn explain(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -55,7 +55,7 @@ pub struct Instances {
     pub registered: usize,
     /// The number of instances that the answer is selected from, counting duplicate records once.
     pub included: usize,
-    /// The first instances in listing order, at most `dns::explain::INSTANCES_MAX`.
+    /// The first instances in listing order, at most `dns::explain::MAX_INSTANCES`.
     #[serde(rename = "List")]
     pub shown: Vec<InstanceReport>,
     /// Whether the answer is a CNAME to just one of the included instances.

@@ -19,19 +19,19 @@ use tokio::sync::mpsc;
 
 use super::address::Target;
 pub use super::address::{HttpAddress, HttpAddressError};
-use super::exchange::{self, Body, Call, Stream, reason};
+use super::exchange::{self, Body, IoStream, RequestLabel, format_io_error};
 use herald_base::tls::TlsClient;
 
 /// Maximum size of a response body.
-const BODY_OCTETS_MAX: usize = 256 * 1024 * 1024;
+const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum size of the error body of a streaming request.
-const REASON_OCTETS_MAX: usize = 64 * 1024;
+const MAX_ERROR_BODY_BYTES: usize = 64 * 1024;
 /// Buffer size of an in-process connection, per direction.
-const PIPE_OCTETS_MAX: usize = 64 * 1024;
+const PIPE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// An HTTP response with its whole body.
 #[derive(Clone, Debug)]
-pub struct HttpAnswer {
+pub struct HttpResponse {
     /// Its status.
     pub status: StatusCode,
     /// Its headers.
@@ -40,7 +40,7 @@ pub struct HttpAnswer {
     pub body: Bytes,
 }
 
-impl HttpAnswer {
+impl HttpResponse {
     /// Returns the body as a string, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
@@ -51,17 +51,17 @@ impl HttpAnswer {
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// The address cannot be reached; nothing was sent.
-    #[error("{0}: dial {network} {1}: {why}", network = .1.network(), why = reason(.2))]
-    Connect(Call, HttpAddress, #[source] io::Error),
+    #[error("{0}: dial {network} {1}: {why}", network = .1.network(), why = format_io_error(.2))]
+    Connect(RequestLabel, HttpAddress, #[source] io::Error),
     /// The TLS handshake failed; nothing was sent.
     #[error("{0}: tls: {1}")]
-    Tls(Call, #[source] io::Error),
+    Tls(RequestLabel, #[source] io::Error),
     /// The connection broke. The request may have been applied.
     #[error("{0}: {1}")]
-    Exchange(Call, String),
+    Exchange(RequestLabel, String),
     /// The response did not complete in time. The request may have been applied.
     #[error("{0}: no answer within {1:?}")]
-    Timeout(Call, Duration),
+    Timeout(RequestLabel, Duration),
     /// The agent rejected the request.
     #[error("Unexpected response code: {} ({text})", .status.as_u16())]
     Status {
@@ -72,7 +72,7 @@ pub enum RequestError {
     },
     /// The response is not the expected JSON.
     #[error("{0}: cannot decode the response: {1}")]
-    Json(Call, #[source] serde_json::Error),
+    Json(RequestLabel, #[source] serde_json::Error),
 }
 
 /// An HTTP client for one agent.
@@ -85,30 +85,34 @@ pub struct HttpClient {
     /// Required if the address uses TLS.
     pub tls: Option<TlsClient>,
     /// Timeout of a single request.
-    pub limit: Duration,
+    pub timeout: Duration,
     /// Hands connections to an agent that runs in this process.
     pipes: Option<mpsc::Sender<DuplexStream>>,
 }
 
 impl HttpClient {
     /// Creates a client for the agent at `address`. Each request times out after `timeout`.
-    pub fn new(address: HttpAddress, token: Option<String>, limit: Duration) -> Self {
+    pub fn new(address: HttpAddress, token: Option<String>, timeout: Duration) -> Self {
         Self {
             address,
             token,
             credentials: None,
             tls: None,
-            limit,
+            timeout,
             pipes: None,
         }
     }
 
     /// Creates a client for the agent in this process, which serves the connections sent to
     /// `pipes`.
-    pub fn in_process(pipes: mpsc::Sender<DuplexStream>, limit: Duration) -> Self {
+    pub fn in_process(pipes: mpsc::Sender<DuplexStream>, timeout: Duration) -> Self {
         Self {
             pipes: Some(pipes),
-            ..Self::new(HttpAddress::Plain(Target::new("localhost", 0)), None, limit)
+            ..Self::new(
+                HttpAddress::Plain(Target::new("localhost", 0)),
+                None,
+                timeout,
+            )
         }
     }
 
@@ -130,9 +134,9 @@ impl HttpClient {
         path: &str,
         body: impl Into<Bytes>,
     ) -> Result<(HeaderMap, T), RequestError> {
-        let answer = accept(self.send(method.clone(), path, body.into()).await?)?;
-        let content = self.decode(method, path, &answer.body)?;
-        Ok((answer.headers, content))
+        let response = require_ok(self.send(method.clone(), path, body.into()).await?)?;
+        let content = self.decode(method, path, &response.body)?;
+        Ok((response.headers, content))
     }
 
     /// Decodes a JSON response body.
@@ -142,15 +146,16 @@ impl HttpClient {
         path: &str,
         body: &[u8],
     ) -> Result<T, RequestError> {
-        serde_json::from_slice(body)
-            .map_err(|error| RequestError::Json(Call(method, self.address.url(path)), error))
+        serde_json::from_slice(body).map_err(|error| {
+            RequestError::Json(RequestLabel(method, self.address.url(path)), error)
+        })
     }
 
     /// Sends `body` as JSON to `path`.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
-    pub async fn put(&self, path: &str, body: &Value) -> Result<HttpAnswer, RequestError> {
+    pub async fn put(&self, path: &str, body: &Value) -> Result<HttpResponse, RequestError> {
         self.write(Method::PUT, path, body).await
     }
 
@@ -163,12 +168,12 @@ impl HttpClient {
         method: Method,
         path: &str,
         body: &Value,
-    ) -> Result<HttpAnswer, RequestError> {
+    ) -> Result<HttpResponse, RequestError> {
         let body = match body {
             Value::Null => Bytes::new(),
             body => body.to_string().into(),
         };
-        accept(self.send(method, path, body).await?)
+        require_ok(self.send(method, path, body).await?)
     }
 
     /// Sends a request and returns the response, whatever its status.
@@ -180,14 +185,21 @@ impl HttpClient {
         method: Method,
         path: &str,
         body: Bytes,
-    ) -> Result<HttpAnswer, RequestError> {
-        let call = &Call(method, self.address.url(path));
-        let request = self.request(call, path, body).map_err(broken(call))?;
+    ) -> Result<HttpResponse, RequestError> {
+        let call = &RequestLabel(method, self.address.url(path));
+        let request = self
+            .build_request(call, path, body)
+            .map_err(exchange_error(call))?;
         let exchange = async {
-            let answer = exchange::send(self.connect(call).await?, request, None).await;
-            collect(call, answer.map_err(broken(call))?, BODY_OCTETS_MAX).await
+            let response = exchange::send(self.connect(call).await?, request, None).await;
+            collect(
+                call,
+                response.map_err(exchange_error(call))?,
+                MAX_BODY_BYTES,
+            )
+            .await
         };
-        self.within(call, exchange).await?
+        self.with_timeout(call, exchange).await?
     }
 
     /// Sends a GET for `path` and passes each chunk of the body to `on_chunk` as it arrives, until
@@ -195,23 +207,31 @@ impl HttpClient {
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
-    pub async fn follow(
+    pub async fn stream(
         &self,
         path: &str,
-        mut each: impl FnMut(&[u8]) -> ControlFlow<()>,
+        mut on_chunk: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), RequestError> {
-        let call = &Call(Method::GET, self.address.url(path));
-        let request = self.request(call, path, Bytes::new());
-        let request = request.map_err(broken(call))?;
-        let stream = self.within(call, self.connect(call)).await??;
-        let answer = exchange::send(stream, request, None);
-        let mut answer = self.within(call, answer).await?.map_err(broken(call))?;
-        if answer.status() != StatusCode::OK {
-            let refusal = collect(call, answer, REASON_OCTETS_MAX);
-            return accept(self.within(call, refusal).await??).map(drop);
+        let call = &RequestLabel(Method::GET, self.address.url(path));
+        let request = self.build_request(call, path, Bytes::new());
+        let request = request.map_err(exchange_error(call))?;
+        let stream = self.with_timeout(call, self.connect(call)).await??;
+        let response = exchange::send(stream, request, None);
+        let mut response = self
+            .with_timeout(call, response)
+            .await?
+            .map_err(exchange_error(call))?;
+        if response.status() != StatusCode::OK {
+            let error_body = collect(call, response, MAX_ERROR_BODY_BYTES);
+            return require_ok(self.with_timeout(call, error_body).await??).map(drop);
         }
-        while let Some(octets) = answer.body_mut().next().await.map_err(broken(call))? {
-            if each(&octets).is_break() {
+        while let Some(bytes) = response
+            .body_mut()
+            .next()
+            .await
+            .map_err(exchange_error(call))?
+        {
+            if on_chunk(&bytes).is_break() {
                 break;
             }
         }
@@ -219,18 +239,22 @@ impl HttpClient {
     }
 
     /// Awaits one step of a request, subject to the request timeout.
-    async fn within<F: Future>(&self, call: &Call, step: F) -> Result<F::Output, RequestError> {
-        let result = tokio::time::timeout(self.limit, step).await;
-        result.map_err(|_| RequestError::Timeout(call.clone(), self.limit))
+    async fn with_timeout<F: Future>(
+        &self,
+        call: &RequestLabel,
+        step: F,
+    ) -> Result<F::Output, RequestError> {
+        let result = tokio::time::timeout(self.timeout, step).await;
+        result.map_err(|_| RequestError::Timeout(call.clone(), self.timeout))
     }
 
-    async fn connect(&self, call: &Call) -> Result<Box<dyn Stream>, RequestError> {
+    async fn connect(&self, call: &RequestLabel) -> Result<Box<dyn IoStream>, RequestError> {
         let unreachable = |error| RequestError::Connect(call.clone(), self.address.clone(), error);
         if let Some(pipes) = &self.pipes {
-            let (near, far) = tokio::io::duplex(PIPE_OCTETS_MAX);
+            let (client_end, server_end) = tokio::io::duplex(PIPE_BUFFER_BYTES);
             let stopped = |_| unreachable(io::Error::other("the agent is stopping"));
-            pipes.send(far).await.map_err(stopped)?;
-            return Ok(Box::new(near));
+            pipes.send(server_end).await.map_err(stopped)?;
+            return Ok(Box::new(client_end));
         }
         let target = match &self.address {
             HttpAddress::Plain(target) | HttpAddress::Secure(target) => target,
@@ -251,9 +275,9 @@ impl HttpClient {
         Ok(Box::new(tls.connect(host, stream).await.map_err(failed)?))
     }
 
-    fn request(
+    fn build_request(
         &self,
-        call: &Call,
+        call: &RequestLabel,
         path: &str,
         body: Bytes,
     ) -> Result<Request<Full<Bytes>>, String> {
@@ -286,30 +310,33 @@ impl HttpClient {
 
 /// Reads a response with its whole body, up to `max_bytes`.
 async fn collect(
-    call: &Call,
-    answer: Response<Body>,
-    octets_max: usize,
-) -> Result<HttpAnswer, RequestError> {
-    let (parts, body) = answer.into_parts();
-    Ok(HttpAnswer {
+    call: &RequestLabel,
+    response: Response<Body>,
+    max_bytes: usize,
+) -> Result<HttpResponse, RequestError> {
+    let (parts, body) = response.into_parts();
+    Ok(HttpResponse {
         status: parts.status,
         headers: parts.headers,
-        body: body.collect(octets_max).await.map_err(broken(call))?,
+        body: body
+            .collect(max_bytes)
+            .await
+            .map_err(exchange_error(call))?,
     })
 }
 
 /// Turns any status other than 200 into an error.
-pub(super) fn accept(answer: HttpAnswer) -> Result<HttpAnswer, RequestError> {
-    match answer.status {
-        StatusCode::OK => Ok(answer),
+pub(super) fn require_ok(response: HttpResponse) -> Result<HttpResponse, RequestError> {
+    match response.status {
+        StatusCode::OK => Ok(response),
         status => Err(RequestError::Status {
             status,
-            text: answer.text(),
+            text: response.text(),
         }),
     }
 }
 
-fn broken(call: &Call) -> impl Fn(String) -> RequestError {
+fn exchange_error(call: &RequestLabel) -> impl Fn(String) -> RequestError {
     |reason| RequestError::Exchange(call.clone(), reason)
 }
 
@@ -325,11 +352,11 @@ pub fn with_query(path: &str, parameters: &[String]) -> String {
 /// string.
 pub fn encode(text: &str) -> String {
     text.bytes()
-        .map(|octet| match octet {
+        .map(|byte| match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                char::from(octet).to_string()
+                char::from(byte).to_string()
             }
-            octet => format!("%{octet:02X}"),
+            byte => format!("%{byte:02X}"),
         })
         .collect()
 }
@@ -339,7 +366,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_refused_connection_names_method_url_and_address() {
+    async fn refused_connection_error_names_method_url_and_address() {
         // Nothing listens on a port that was just released.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -9,7 +9,7 @@ use itertools::Itertools;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 
-use super::http::{HttpClient, Method, RequestError, accept, encode, with_query};
+use super::http::{HttpClient, Method, RequestError, encode, require_ok, with_query};
 
 /// A key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -43,7 +43,7 @@ pub struct Indexed<T> {
 
 /// Parameters that make a read block until something changes.
 #[derive(Clone, Copy, Debug)]
-pub struct LongPoll {
+pub struct BlockingQuery {
     /// Index of the previous read. With 0 the read does not block.
     pub index: u64,
     /// Maximum time to block, which is added to the request timeout.
@@ -83,9 +83,9 @@ impl KvClient {
     pub async fn get(
         &self,
         key: &str,
-        poll: Option<LongPoll>,
+        blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Option<Entry>>, RequestError> {
-        let Indexed { index, mut content } = self.read(key, Vec::new(), poll).await?;
+        let Indexed { index, mut content } = self.read(key, Vec::new(), blocking).await?;
         let content = content.pop();
         Ok(Indexed { index, content })
     }
@@ -97,9 +97,10 @@ impl KvClient {
     pub async fn list(
         &self,
         prefix: &str,
-        poll: Option<LongPoll>,
+        blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Vec<Entry>>, RequestError> {
-        self.read(prefix, vec!["recurse=".to_owned()], poll).await
+        self.read(prefix, vec!["recurse=".to_owned()], blocking)
+            .await
     }
 
     /// Lists the keys that start with `prefix`, each truncated after its next `separator` unless
@@ -111,11 +112,11 @@ impl KvClient {
         &self,
         prefix: &str,
         separator: &str,
-        poll: Option<LongPoll>,
+        blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Vec<String>>, RequestError> {
         let separator = format!("separator={}", encode(separator));
         let parameters = vec!["keys=".to_owned(), separator];
-        self.read(prefix, parameters, poll).await
+        self.read(prefix, parameters, blocking).await
     }
 
     /// Writes a key and returns whether the condition was met.
@@ -163,25 +164,25 @@ impl KvClient {
         &self,
         key: &str,
         mut parameters: Vec<String>,
-        poll: Option<LongPoll>,
+        blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Vec<T>>, RequestError> {
         let mut http = self.http.clone();
-        if let Some(LongPoll { index, wait }) = poll {
+        if let Some(BlockingQuery { index, wait }) = blocking {
             // A wait of zero would mean the agent's default.
             let milliseconds = wait.as_millis().max(1);
             parameters.push(format!("index={index}&wait={milliseconds}ms"));
             // Agents add up to a sixteenth of the wait as jitter.
-            http.limit += wait + wait / 16;
+            http.timeout += wait + wait / 16;
         }
         let path = self.path(key, parameters);
-        let answer = http.send(Method::GET, &path, Bytes::new()).await?;
-        let index = answer.headers.get("x-consul-index");
+        let response = http.send(Method::GET, &path, Bytes::new()).await?;
+        let index = response.headers.get("x-consul-index");
         let index: Option<u64> = index.and_then(|value| value.to_str().ok()?.parse().ok());
         // A 404 without an index does not come from the KV store, but from something like a proxy.
-        let content = if answer.status == StatusCode::NOT_FOUND && index.is_some() {
+        let content = if response.status == StatusCode::NOT_FOUND && index.is_some() {
             Vec::new()
         } else {
-            http.decode(Method::GET, &path, &accept(answer)?.body)?
+            http.decode(Method::GET, &path, &require_ok(response)?.body)?
         };
         // An index of 0 would keep the caller's next query from blocking.
         let index = index.unwrap_or_default().max(1);

@@ -14,7 +14,7 @@ use herald_types::duration;
 use super::http::{HttpClient, Method, RequestError, encode, with_query};
 
 /// Delay before a failed renewal is retried.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What happens to a session's keys when it is invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -130,7 +130,7 @@ impl SessionClient {
             match timeout_at(renewed + ttl, renewal).await {
                 Ok((sent, Ok(true))) => (renewed, due, failure) = (sent, sent + ttl / 2, None),
                 Ok((_, Ok(false))) => return Err(SessionLoss::Ended),
-                Ok((_, Err(error))) => (due, failure) = (clock::now() + RETRY_PAUSE, Some(error)),
+                Ok((_, Err(error))) => (due, failure) = (clock::now() + RETRY_DELAY, Some(error)),
                 Err(_) => return Err(SessionLoss::Expired(ttl, failure)),
             }
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::config::settings::Settings;
-use crate::upstream::{LookupMiss, UpstreamFacts};
+use crate::upstream::{LookupMiss, UpstreamResults};
 pub use herald_client::Transport;
 
 /// A received query, which occupies the first `length` bytes of the buffer.
@@ -20,10 +20,10 @@ pub struct ReceivedQuery {
 
 impl ReceivedQuery {
     /// Returns the maximum answer size for a client that advertised the EDNS size `accepted`.
-    pub(super) fn answer_max(&self, accepted: Option<u16>, settings: &Settings) -> u16 {
+    pub(super) fn max_answer_bytes(&self, accepted: Option<u16>, settings: &Settings) -> u16 {
         match self.transport {
             Transport::Tcp => u16::MAX,
-            Transport::Udp => settings.datagram_max(self.source.ip(), accepted),
+            Transport::Udp => settings.max_datagram_bytes(self.source.ip(), accepted),
         }
     }
 }
@@ -58,9 +58,9 @@ pub enum Reply {
     /// the alias.
     Alias {
         /// Length of the answer so far.
-        octets: u16,
+        length: u16,
         /// Maximum length of the finished answer.
-        octets_max: u16,
+        max_bytes: u16,
         /// Whether the query had an OPT record.
         has_edns: bool,
     },
@@ -69,13 +69,13 @@ pub enum Reply {
 impl Reply {
     /// Returns the part of `buffer` that the next step needs: the answer so far, or the query.
     pub(super) fn message<'b>(self, received: &ReceivedQuery, buffer: &'b [u8]) -> &'b [u8] {
-        let octets = match self {
-            Self::Send(octets) => octets,
-            Self::Alias { octets, .. } => octets.into(),
+        let length = match self {
+            Self::Send(length) => length,
+            Self::Alias { length, .. } => length.into(),
             Self::Drop => 0,
             Self::Slow | Self::Forward | Self::Transfer => received.length,
         };
-        buffer.get(..octets).unwrap_or_default()
+        buffer.get(..length).unwrap_or_default()
     }
 }
 
@@ -87,12 +87,12 @@ pub trait Handler: Send + 'static {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
 
     /// Answers on the slow path, using the upstream results fetched so far. [`Reply::Slow`] leaves
-    /// the query intact in the buffer, and means SERVFAIL unless [`Handler::lacks`] returns a miss.
-    fn handle_knowing(
+    /// the query intact in the buffer, and means SERVFAIL unless [`Handler::take_miss`] returns a miss.
+    fn handle_with_upstream(
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        _known: &UpstreamFacts,
+        _results: &UpstreamResults,
     ) -> Reply {
         self.handle(received, buffer)
     }
@@ -101,29 +101,29 @@ pub trait Handler: Send + 'static {
     ///
     /// # Errors
     /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.
-    fn attempt(
+    fn try_answer(
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: &UpstreamFacts,
+        results: &UpstreamResults,
     ) -> Result<Option<(Reply, Vec<u8>)>, LookupMiss> {
-        match self.handle_knowing(received, buffer, known) {
+        match self.handle_with_upstream(received, buffer, results) {
             Reply::Drop => Ok(None),
-            Reply::Slow => self.lacks().map_or(Ok(None), Err),
+            Reply::Slow => self.take_miss().map_or(Ok(None), Err),
             reply => Ok(Some((reply, reply.message(received, buffer).to_vec()))),
         }
     }
 
     /// Takes the miss that prevented the last query from being answered. By default there is none.
-    fn lacks(&mut self) -> Option<LookupMiss> {
+    fn take_miss(&mut self) -> Option<LookupMiss> {
         None
     }
 
     /// Returns a summary of the last query. By default it is empty.
-    fn asked(&self) -> QuerySummary {
+    fn summary(&self) -> QuerySummary {
         QuerySummary::default()
     }
 }
 
 /// Creates handlers.
-pub(crate) type Handlers<H> = Arc<dyn Fn() -> H + Send + Sync>;
+pub(crate) type HandlerFactory<H> = Arc<dyn Fn() -> H + Send + Sync>;

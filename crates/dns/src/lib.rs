@@ -18,19 +18,19 @@ mod wire;
 mod recursors;
 mod transfer;
 
-pub use self::answer::reminders::Reminders;
+pub use self::answer::partial_log::PartialAnswerLog;
 pub use self::config::options::{
     Options, RecursorOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
 };
 pub use self::config::settings::Settings;
 pub use self::server::config::Config;
-pub use self::server::counters::Totals;
-pub use self::server::slow::Help;
+pub use self::server::metrics::DatagramTotals;
+pub use self::server::slow_path::SlowPathSources;
 pub use self::server::socket::BindError;
 pub use self::server::{Handle, StartError, start};
-pub use self::upstream::foreign::Datacenters;
 pub use self::upstream::freshness::Freshness;
-pub use self::upstream::{LookupMiss, QueryRoom, Upstream, UpstreamFacts};
+pub use self::upstream::remote_dc::Datacenters;
+pub use self::upstream::{LookupMiss, PreparedQueryLimiter, Upstream, UpstreamResults};
 pub use self::wire::name::DomainError;
 pub use answer::{Responder, Sources};
 pub use explain::{Explainer, Explanation};

@@ -23,25 +23,25 @@ use std::alloc::System;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use network::{META_OCTETS, Network, Traffic};
-use properties::{Property, Run};
+use network::{META_BYTES, Network, Traffic};
+use properties::{Property, RunStats};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 use herald_base::clock;
-use herald_gossip::swim::Config;
+use herald_gossip::swim::SwimConfig;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 fn main() -> ExitCode {
-    let small = std::env::args().any(|argument| argument == "--smoke");
+    let smoke = std::env::args().any(|argument| argument == "--smoke");
     let result = match std::env::args().nth(1).as_deref() {
-        Some("loss") if small => loss(10, Duration::from_secs(30)),
+        Some("loss") if smoke => loss(10, Duration::from_secs(30)),
         Some("loss") => loss(100, Duration::from_secs(3_600)),
-        Some("large") => large(if small { 100 } else { 10_000 }),
-        _ => return properties_and_costs(small),
+        Some("large") => large(if smoke { 100 } else { 10_000 }),
+        _ => return properties_and_costs(smoke),
     };
-    let result = result.inspect_err(|wrong| println!("failed: {wrong}"));
+    let result = result.inspect_err(|error| println!("failed: {error}"));
     ExitCode::from(u8::from(result.is_err()))
 }
 
@@ -51,10 +51,10 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
     );
-    for (title, witnesses) in [("gossip alone", false), ("with fast probing", true)] {
-        let run = |seed| scenarios::lossy(seed, count, time, witnesses);
+    for (title, fast_probing) in [("gossip alone", false), ("with fast probing", true)] {
+        let run = |seed| scenarios::lossy(seed, count, time, fast_probing);
         let mut pools: Vec<_> = (0..10).map(run).collect();
-        let each = |figure: fn(&Network) -> usize| pools.iter().map(figure).collect::<Vec<_>>();
+        let each = |metric: fn(&Network) -> usize| pools.iter().map(metric).collect::<Vec<_>>();
         println!("{title}");
         println!(
             "  members that the leader declared dead {:?}",
@@ -66,12 +66,15 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
         );
         println!(
             "  unreachable marks {:?}",
-            each(|it| it.doubts.open.len() + it.doubts.ended.len())
+            each(|it| it.unreachable_marks.active.len() + it.unreachable_marks.cleared.len())
         );
         println!("  packets in the first run {}", pools[0].traffic.packets);
-        if witnesses {
-            let times: Result<Vec<_>, _> = pools.iter_mut().map(scenarios::wrong_doubts).collect();
-            show_times("wrongly marked unreachable: cleared after", times?.concat());
+        if fast_probing {
+            let times: Result<Vec<_>, _> = pools
+                .iter_mut()
+                .map(scenarios::false_unreachable_marks)
+                .collect();
+            print_times("wrongly marked unreachable: cleared after", times?.concat());
         }
     }
     Ok(())
@@ -84,25 +87,25 @@ fn large(count: usize) -> Result<(), String> {
     println!(
         "{count} members, 1 % vanish in each of {minutes} minutes: no survivor dead or marked unreachable"
     );
-    show(
+    print_cost(
         count,
         Duration::from_secs(60) * minutes,
         attrition.traffic,
         start.elapsed(),
     );
-    show_times("marked unreachable after", attrition.doubted_after);
-    show_times("dead to all after", attrition.known_after);
+    print_times("marked unreachable after", attrition.unreachable_after);
+    print_times("dead to all after", attrition.known_after);
     Ok(())
 }
 
-fn show_times(title: &str, mut times: Vec<Duration>) {
+fn print_times(title: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let count = times.len();
-    let [median, most, longest] = [count / 2, count * 99 / 100, count - 1].map(|at| times[at]);
-    println!("  {title}: median {median:.2?}, p99 {most:.2?}, longest {longest:.2?}, of {count}");
+    let [median, p99, longest] = [count / 2, count * 99 / 100, count - 1].map(|at| times[at]);
+    println!("  {title}: median {median:.2?}, p99 {p99:.2?}, longest {longest:.2?}, of {count}");
 }
 
-fn properties_and_costs(small: bool) -> ExitCode {
+fn properties_and_costs(smoke: bool) -> ExitCode {
     let seed = std::env::args().find_map(|argument| argument.parse().ok());
     let mut failed = false;
     println!(
@@ -110,17 +113,17 @@ fn properties_and_costs(small: bool) -> ExitCode {
         "property", "runs", "mean", "greatest", "bound", "deaths", "refuted"
     );
     for (property, runs) in properties::ALL.into_iter().zip([2_000, 2_000, 500]) {
-        let runs = if small { 1 } else { runs };
+        let runs = if smoke { 1 } else { runs };
         let seeds = seed.map_or(0..runs, |seed| seed..seed + 1);
-        failed |= !try_property(property, seeds);
+        failed |= !check_property(property, seeds);
     }
     if seed.is_none() {
         let results = [
-            storm(if small { 30 } else { 1_000 }),
-            cost(if small { 20 } else { 200 }),
+            storm(if smoke { 30 } else { 1_000 }),
+            cost(if smoke { 20 } else { 200 }),
         ];
-        for wrong in results.into_iter().filter_map(Result::err) {
-            println!("failed: {wrong}");
+        for error in results.into_iter().filter_map(Result::err) {
+            println!("failed: {error}");
             failed = true;
         }
     }
@@ -128,15 +131,15 @@ fn properties_and_costs(small: bool) -> ExitCode {
 }
 
 /// Runs a property with each seed and prints a summary line. Returns whether it held.
-fn try_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool {
+fn check_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool {
     let mut runs = 0_u32;
-    let mut total = Run::default();
-    let mut greatest = Run::default();
+    let mut total = RunStats::default();
+    let mut greatest = RunStats::default();
     for seed in seeds {
         let run = match property(seed) {
             Ok(run) => run,
-            Err(wrong) => {
-                println!("failed: {name}: {wrong}");
+            Err(error) => {
+                println!("failed: {name}: {error}");
                 println!("repeat with: cargo run -p herald-gossip-sim -- {seed}");
                 return false;
             }
@@ -164,9 +167,9 @@ fn storm(count: usize) -> Result<(), String> {
     let start = clock::monotonic();
     let (mut network, took) = scenarios::storm(1, count)?;
     println!("\n{count} members join within 2 s: all know all after {took:?}");
-    show(count, took, network.traffic, start.elapsed());
+    print_cost(count, took, network.traffic, start.elapsed());
     network.run_for(Duration::from_secs(60));
-    quiet(&mut network)?;
+    idle_minute(&mut network)?;
     if network.false_deaths != 0 {
         return Err(format!("{} false deaths in a storm", network.false_deaths));
     }
@@ -174,36 +177,38 @@ fn storm(count: usize) -> Result<(), String> {
 }
 
 /// Measures one minute of an idle pool.
-fn quiet(network: &mut Network) -> Result<(), String> {
+fn idle_minute(network: &mut Network) -> Result<(), String> {
     let minute = Duration::from_secs(60);
     network.traffic = Traffic::default();
     let start = clock::monotonic();
     network.run_for(minute);
     let elapsed = start.elapsed();
     println!("a quiet minute of {} members", network.len());
-    show(network.len(), minute, network.traffic, elapsed);
-    network.agrees()
+    print_cost(network.len(), minute, network.traffic, elapsed);
+    network.check_converged()
 }
 
 /// Measures the memory and traffic per member in a pool of typical size.
 fn cost(count: usize) -> Result<(), String> {
     println!();
     let region = Region::new(ALLOCATOR);
-    let mut network = Network::new(2, Config::lan(), count, META_OCTETS);
-    for who in 1..count {
+    let mut network = Network::new(2, SwimConfig::lan(), count, META_BYTES);
+    for member_index in 1..count {
         network.join(
-            who,
+            member_index,
             0,
-            Duration::from_millis(10) * u32::try_from(who).unwrap_or(0),
+            Duration::from_millis(10) * u32::try_from(member_index).unwrap_or(0),
         );
     }
     let step = Duration::from_secs(1);
-    network.run_until(Duration::from_secs(300), step, Network::agrees)?;
+    network.run_until(Duration::from_secs(300), step, Network::check_converged)?;
     network.run_for(Duration::from_secs(60));
-    let held = region.change();
-    let octets = held.bytes_allocated.saturating_sub(held.bytes_deallocated);
-    quiet(&mut network)?;
-    let member = octets / count;
+    let allocated = region.change();
+    let bytes = allocated
+        .bytes_allocated
+        .saturating_sub(allocated.bytes_deallocated);
+    idle_minute(&mut network)?;
+    let member = bytes / count;
     println!(
         "memory: {member} octets a member, {} for each node that it knows",
         member / count
@@ -212,7 +217,7 @@ fn cost(count: usize) -> Result<(), String> {
 }
 
 /// Prints a pool's cost per member and second.
-fn show(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
+fn print_cost(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
     #[expect(clippy::cast_precision_loss, reason = "only for display")]
     let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();
     let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
@@ -221,9 +226,9 @@ fn show(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
          {:.0} octets; {:.1} us of time",
         each(traffic.packets),
         each(traffic.messages),
-        each(traffic.packet_octets),
+        each(traffic.packet_bytes),
         each(traffic.streams),
-        each(traffic.stream_octets),
+        each(traffic.stream_bytes),
         each(nanos) / 1_000.0,
     );
 }

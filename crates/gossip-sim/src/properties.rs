@@ -5,22 +5,22 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use herald_gossip::swim::{Bounds, Config};
+use herald_gossip::swim::{SuspicionBounds, SwimConfig};
 
 use super::network::{CALM, Conditions, Network};
 
 /// Time allowed for all members to see each other alive after the last fault. It covers several
 /// reconnect attempts, about one every 30 s per pool, and a refutation.
-pub(crate) const RECOVERY: Duration = Duration::from_secs(600);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time allowed for a new pool to converge.
-const JOIN: Duration = Duration::from_secs(120);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 const STEP: Duration = Duration::from_millis(500);
 
 /// The measurements of one run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Run {
+pub(crate) struct RunStats {
     /// Time until the property held.
     pub(crate) took: Duration,
     /// The time that was allowed.
@@ -31,7 +31,7 @@ pub(crate) struct Run {
     pub(crate) refutations: u64,
 }
 
-impl Run {
+impl RunStats {
     fn new(network: &Network, took: Duration, bound: Duration) -> Self {
         Self {
             took,
@@ -43,7 +43,7 @@ impl Run {
 }
 
 /// A property's name, and the function that checks it for one seed.
-pub(crate) type Property = (&'static str, fn(u64) -> Result<Run, String>);
+pub(crate) type Property = (&'static str, fn(u64) -> Result<RunStats, String>);
 
 /// All properties.
 pub(crate) const ALL: [Property; 3] = [
@@ -53,30 +53,34 @@ pub(crate) const ALL: [Property; 3] = [
 ];
 
 /// Builds a converged pool of `count` members.
-pub(crate) fn pool(seed: u64, config: Config, count: usize) -> Result<Network, String> {
+pub(crate) fn converged_pool(
+    seed: u64,
+    config: SwimConfig,
+    count: usize,
+) -> Result<Network, String> {
     let mut network = Network::new(seed, config, count, 60);
-    for who in 1..count {
-        let through = network.random.random_range(0..who);
+    for joiner in 1..count {
+        let contact = network.random.random_range(0..joiner);
         let after = network.random_time(Duration::from_secs(2));
-        network.join(who, through, after);
+        network.join(joiner, contact, after);
     }
-    network.run_until(JOIN, STEP, Network::agrees)?;
+    network.run_until(JOIN_TIMEOUT, STEP, Network::check_converged)?;
     Ok(network)
 }
 
 /// Injects loss, duplication, partitions, pauses, kills and restarts. Afterwards each running
 /// member must see exactly the running members as alive.
-fn recovery(seed: u64) -> Result<Run, String> {
+fn recovery(seed: u64) -> Result<RunStats, String> {
     let count = 3 + usize::try_from(seed % 12).expect("below 12");
-    let mut network = pool(seed, Config::lan(), count)?;
+    let mut network = converged_pool(seed, SwimConfig::lan(), count)?;
     let slow = network.random_time(Duration::from_millis(200));
     network.conditions = Conditions {
         loss: network.random.random_range(0.0..0.3),
-        repeated: network.random.random_range(0.0..0.2),
+        duplication: network.random.random_range(0.0..0.2),
         delay: (Duration::from_micros(100), Duration::from_millis(1) + slow),
     };
     for _ in 0..network.random.random_range(2..10) {
-        fault(&mut network);
+        inject_fault(&mut network);
         let time = network.random_time(Duration::from_secs(15));
         network.run_for(time);
     }
@@ -84,23 +88,23 @@ fn recovery(seed: u64) -> Result<Run, String> {
     network.heal();
     // A pause is a fault too, and the longest one may have only just started.
     network.run_for(LONGEST_PAUSE);
-    let took = network.run_until(RECOVERY, STEP, Network::agrees)?;
+    let took = network.run_until(RECOVERY_TIMEOUT, STEP, Network::check_converged)?;
     // The pool must stay converged.
     network.run_for(Duration::from_secs(20));
-    network.agrees()?;
-    Ok(Run::new(&network, took, RECOVERY))
+    network.check_converged()?;
+    Ok(RunStats::new(&network, took, RECOVERY_TIMEOUT))
 }
 
 const LONGEST_PAUSE: Duration = Duration::from_secs(40);
 
-fn fault(network: &mut Network) {
+fn inject_fault(network: &mut Network) {
     let (one, other) = (network.any_running(), network.any_running());
     match network.random.random_range(0..6) {
         0 => network.heal(),
-        1 => network.cut(one, other),
+        1 => network.partition(one, other),
         // Drop everything from one member, or everything to it.
-        2 => (0..network.len()).for_each(|index| network.cut(one, index)),
-        3 => (0..network.len()).for_each(|index| network.cut(index, one)),
+        2 => (0..network.len()).for_each(|index| network.partition(one, index)),
+        3 => (0..network.len()).for_each(|index| network.partition(index, one)),
         4 => {
             let time = network.random_time(LONGEST_PAUSE);
             network.pause(one, time);
@@ -121,43 +125,43 @@ fn fault(network: &mut Network) {
 /// Returns the time within which every member detects a death on a calm network. It is the sum of
 /// the wait for a probe, which may just have been missed, the probe itself, an unconfirmed
 /// suspicion, and dissemination.
-pub(crate) fn detection_bound(config: &Config, nodes: usize) -> Duration {
+pub(crate) fn detection_bound(config: &SwimConfig, nodes: usize) -> Duration {
     let others = u32::try_from(nodes - 1).expect("a small pool");
     let rounds = config.probe_interval * (2 * others);
-    let told = config.gossip_interval * (2 * config.transmits_max(nodes));
-    rounds + config.probe_interval + Bounds::new(config, nodes).most + told
+    let dissemination = config.gossip_interval * (2 * config.retransmit_limit(nodes));
+    rounds + config.probe_interval + SuspicionBounds::new(config, nodes).max + dissemination
 }
 
 /// Kills one member. All others must detect it in time, and no other member may be declared dead.
-fn detection(seed: u64) -> Result<Run, String> {
+fn detection(seed: u64) -> Result<RunStats, String> {
     let count = 2 + usize::try_from(seed % 19).expect("below 19");
-    let config = Config::lan();
+    let config = SwimConfig::lan();
     let bound = detection_bound(&config, count);
-    let mut network = pool(seed, config, count)?;
+    let mut network = converged_pool(seed, config, count)?;
     let time = network.random_time(Duration::from_secs(20));
     network.run_for(time);
     let victim = network.any_running();
     network.kill(victim);
-    let took = network.run_until(bound, STEP, Network::knows_the_dead)?;
+    let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
     if network.false_deaths != 0 {
         return Err("a live member was declared dead".to_owned());
     }
-    Ok(Run::new(&network, took, bound))
+    Ok(RunStats::new(&network, took, bound))
 }
 
 /// Kills a third of the pool at once, with some packet loss. No survivor may end up dead.
-fn survival(seed: u64) -> Result<Run, String> {
+fn survival(seed: u64) -> Result<RunStats, String> {
     let count = 20 + usize::try_from(seed % 30).expect("below 30");
-    let config = Config::lan();
+    let config = SwimConfig::lan();
     let bound = detection_bound(&config, count) * 2;
-    let mut network = pool(seed, config, count)?;
+    let mut network = converged_pool(seed, config, count)?;
     network.conditions.loss = 0.01;
     for _ in 0..count * 3 / 10 {
         let victim = network.any_running();
         network.kill(victim);
     }
-    let took = network.run_until(bound, STEP, Network::knows_the_dead)?;
+    let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
     network.conditions.loss = 0.0;
-    network.run_until(Duration::from_secs(60), STEP, Network::agrees)?;
-    Ok(Run::new(&network, took, bound))
+    network.run_until(Duration::from_secs(60), STEP, Network::check_converged)?;
+    Ok(RunStats::new(&network, took, bound))
 }

@@ -4,44 +4,44 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use herald_gossip::swim::{Config, Verdict};
+use herald_gossip::swim::{Reachability, SwimConfig};
 
-use super::network::{Conditions, META_OCTETS, Network, SERVERS, Traffic, name_of};
+use super::network::{Conditions, META_BYTES, Network, SERVERS, Traffic, name_of};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Loses a fifth of all packets and delays the rest by up to 100 ms.
 const LOSSY: Conditions = Conditions {
     loss: 0.2,
-    repeated: 0.0,
+    duplication: 0.0,
     delay: (Duration::from_micros(100), Duration::from_millis(100)),
 };
 
 /// Runs a pool on the lossy network for `time`. Without fast probing, only gossip removes members.
-pub(crate) fn lossy(seed: u64, count: usize, time: Duration, witnesses: bool) -> Network {
-    let mut network = Network::settled(seed, Config::lan(), count, META_OCTETS);
+pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool) -> Network {
+    let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.conditions = LOSSY;
-    if witnesses {
-        network.appoint_witnesses();
+    if fast_probing {
+        network.enable_fast_probing();
     }
     network.run_for(time);
     network
 }
 
 /// Wrongly marks each live client unreachable in turn. Returns how long each mark lasted.
-pub(crate) fn wrong_doubts(network: &mut Network) -> Result<Vec<Duration>, String> {
+pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>, String> {
     for client in SERVERS..network.len() {
         let (node, reachable) = (name_of(client), false);
-        network.take_verdict(Verdict { node, reachable });
+        network.apply_reachability(Reachability { node, reachable });
         network.run_for(SECOND * 2);
-        if !network.doubts.open.is_empty() {
+        if !network.unreachable_marks.active.is_empty() {
             return Err(format!(
                 "still marked unreachable: {:?}",
-                network.doubts.open
+                network.unreachable_marks.active
             ));
         }
     }
-    Ok(std::mem::take(&mut network.doubts.ended))
+    Ok(std::mem::take(&mut network.unreachable_marks.cleared))
 }
 
 /// The measurements of the attrition scenario.
@@ -49,7 +49,7 @@ pub(crate) struct Attrition {
     /// The traffic while members were failing.
     pub(crate) traffic: Traffic,
     /// For each failed member, the time until it was marked unreachable.
-    pub(crate) doubted_after: Vec<Duration>,
+    pub(crate) unreachable_after: Vec<Duration>,
     /// For each failed member, the time until the last peer declared it dead.
     pub(crate) known_after: Vec<Duration>,
 }
@@ -60,23 +60,23 @@ pub(crate) struct Attrition {
 /// # Errors
 /// A survivor was marked unreachable or declared dead, or a death went undetected.
 pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition, String> {
-    let mut network = Network::settled(seed, Config::lan(), count, META_OCTETS);
-    network.appoint_witnesses();
-    let each_minute = u32::try_from(count / 100).expect("pools are smaller");
+    let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
+    network.enable_fast_probing();
+    let per_minute = u32::try_from(count / 100).expect("pools are smaller");
     let mut deaths = Vec::new();
-    while deaths.len() < (each_minute * minutes) as usize {
+    while deaths.len() < (per_minute * minutes) as usize {
         let victim = network.random.random_range(SERVERS..count);
         if network.is_running(victim) {
             network.kill(victim);
             deaths.push((victim, network.now));
-            network.run_for(SECOND * 60 / each_minute);
+            network.run_for(SECOND * 60 / per_minute);
         }
     }
     let traffic = network.traffic;
-    network.run_until(SECOND * 600, SECOND * 5, Network::knows_the_dead)?;
-    let doubts = &network.doubts;
-    if network.false_deaths > 0 || !doubts.ended.is_empty() || doubts.open.len() != deaths.len() {
-        return Err(format!("{} false deaths, {doubts:?}", network.false_deaths));
+    network.run_until(SECOND * 600, SECOND * 5, Network::check_deaths_detected)?;
+    let marks = &network.unreachable_marks;
+    if network.false_deaths > 0 || !marks.cleared.is_empty() || marks.active.len() != deaths.len() {
+        return Err(format!("{} false deaths, {marks:?}", network.false_deaths));
     }
     let since_death = |time: &dyn Fn(usize) -> Duration| {
         let times = deaths.iter();
@@ -86,7 +86,7 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     };
     Ok(Attrition {
         traffic,
-        doubted_after: since_death(&|victim| doubts.open[&name_of(victim)]),
+        unreachable_after: since_death(&|victim| marks.active[&name_of(victim)]),
         known_after: since_death(&|victim| network.last_declared_dead[&victim]),
     })
 }
@@ -94,11 +94,11 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
 /// Joins all members to the first within two seconds. Returns the converged pool and the time it
 /// took.
 pub(crate) fn storm(seed: u64, count: usize) -> Result<(Network, Duration), String> {
-    let mut network = Network::new(seed, Config::lan(), count, META_OCTETS);
-    for who in 1..count {
+    let mut network = Network::new(seed, SwimConfig::lan(), count, META_BYTES);
+    for joiner in 1..count {
         let after = network.random_time(SECOND * 2);
-        network.join(who, 0, after);
+        network.join(joiner, 0, after);
     }
-    let took = network.run_until(SECOND * 300, SECOND, Network::agrees)?;
+    let took = network.run_until(SECOND * 300, SECOND, Network::check_converged)?;
     Ok((network, took))
 }

@@ -12,7 +12,7 @@ pub type Time = Duration;
 
 /// A request to open a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
+pub enum StreamRequest {
     /// Ping `node` over TCP, because UDP packets to it seem to be lost. An ack comes back as
     /// `swim::Input::StreamAck` with the same sequence number, and a refused connection as
     /// `StreamRefused`. A timeout produces no input.
@@ -26,8 +26,8 @@ pub enum Request {
         /// The time after which an ack is useless.
         deadline: Time,
     },
-    /// Run a push/pull state exchange with `to`. The result comes back as `serf::Input::Exchanged`.
-    Exchange {
+    /// Run a push/pull state exchange with `to`. The result comes back as `serf::Input::PushPull`.
+    PushPull {
         /// The peer's address.
         to: SocketAddr,
         /// Whether this is a join, used to reconnect a failed member.
@@ -47,10 +47,10 @@ struct Packet {
 /// buffers.
 #[derive(Debug, Default)]
 pub struct Actions {
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
     packets: Vec<Packet>,
     /// Streams to open.
-    pub requests: Vec<Request>,
+    pub requests: Vec<StreamRequest>,
     /// Notices for the rest of the agent, in order.
     pub notices: Vec<Notice>,
 }
@@ -64,9 +64,9 @@ impl Actions {
     /// Queues a packet whose payload `write` appends to the given buffer. Set `checksum` if the
     /// receiver is known to support checksums, as memberlist does from protocol version 5.
     pub fn send(&mut self, to: SocketAddr, checksum: bool, write: impl FnOnce(&mut Vec<u8>)) {
-        let start = self.octets.len();
-        write(&mut self.octets);
-        let range = start..self.octets.len();
+        let start = self.bytes.len();
+        write(&mut self.bytes);
+        let range = start..self.bytes.len();
         self.packets.push(Packet {
             to,
             checksum,
@@ -77,14 +77,14 @@ impl Actions {
     /// Iterates over the queued packets in order, as destination, checksum flag and payload.
     pub fn packets(&self) -> impl Iterator<Item = (SocketAddr, bool, &[u8])> {
         self.packets.iter().map(|packet| {
-            let payload = self.octets.get(packet.range.clone()).unwrap_or_default();
+            let payload = self.bytes.get(packet.range.clone()).unwrap_or_default();
             (packet.to, packet.checksum, payload)
         })
     }
 
     /// Removes all actions but retains the allocations.
     pub fn clear(&mut self) {
-        self.octets.clear();
+        self.bytes.clear();
         self.packets.clear();
         self.requests.clear();
         self.notices.clear();

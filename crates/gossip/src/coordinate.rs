@@ -1,7 +1,7 @@
 //! Network coordinates, which estimate the round-trip time between two nodes without measuring it
 //! (Vivaldi with height, adjustment and gravity, as in serf).
 //!
-//! [`Locator`] updates this node's coordinate after each ping whose ack carries the peer's
+//! [`Vivaldi`] updates this node's coordinate after each ping whose ack carries the peer's
 //! coordinate. It is deterministic: the random direction that separates two coincident nodes is
 //! derived from a seed.
 
@@ -22,9 +22,9 @@ pub const DIMENSIONS: usize = Coordinate::DIMENSIONS;
 /// The version byte that precedes the coordinate in an ack.
 const VERSION: u8 = 1;
 /// Longer round trips are discarded because they say nothing about distance.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 /// The error estimate of a node with no measurements.
-const ERROR_MAX: f64 = 1.5;
+const MAX_ERROR: f64 = 1.5;
 /// Maximum weight of a new sample in the error estimate.
 const ERROR_WEIGHT: f64 = 0.25;
 /// Maximum fraction of the spring force that one sample applies.
@@ -34,20 +34,20 @@ const ADJUSTMENT_SAMPLES: usize = 20;
 /// Number of round trips per peer in the median filter.
 const FILTER_SAMPLES: usize = 3;
 /// Minimum height in seconds.
-const HEIGHT_MIN: f64 = 1e-5;
+const MIN_HEIGHT: f64 = 1e-5;
 /// Distance from the origin, in seconds, at which gravity has a force of 1 s.
 const GRAVITY_DISTANCE: f64 = 150.0;
 /// Distances below this many seconds count as zero.
-const ZERO: f64 = 1e-6;
+const ZERO_THRESHOLD: f64 = 1e-6;
 
 /// A round-trip sample was discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LocateError {
+pub enum SampleError {
     /// The peer's coordinate has an infinite or NaN component.
     #[error("coordinate is not made of finite numbers")]
     Coordinate,
     /// The round trip took too long.
-    #[error("round trip of {0:?} is longer than {ROUND_TRIP_MAX:?}")]
+    #[error("round trip of {0:?} is longer than {MAX_ROUND_TRIP:?}")]
     RoundTrip(Duration),
 }
 
@@ -96,8 +96,8 @@ fn read_vector(reader: &mut Reader<'_>) -> Result<[f64; DIMENSIONS], PayloadErro
         return Err(PayloadError::Dimensions(dimensions));
     }
     let mut vector = [0.0; DIMENSIONS];
-    for place in &mut vector {
-        *place = reader.float()?;
+    for component in &mut vector {
+        *component = reader.float()?;
     }
     Ok(vector)
 }
@@ -111,8 +111,8 @@ pub fn write_payload(coordinate: &Coordinate, out: &mut Vec<u8>) {
     writer.key("Error").float(coordinate.error);
     writer.key("Height").float(coordinate.height);
     writer.key("Vec").array(DIMENSIONS);
-    for place in coordinate.vector {
-        writer.float(place);
+    for component in coordinate.vector {
+        writer.float(component);
     }
 }
 
@@ -128,7 +128,7 @@ struct PeerSamples {
 
 impl PeerSamples {
     /// Records a round trip and returns the median of the most recent ones.
-    fn median(&mut self, seconds: f64) -> f64 {
+    fn record_and_median(&mut self, seconds: f64) -> f64 {
         if self.count == FILTER_SAMPLES {
             self.round_trips.rotate_left(1);
             self.count -= 1;
@@ -144,25 +144,25 @@ impl PeerSamples {
 
 /// Maintains this node's Vivaldi coordinate.
 #[derive(Debug)]
-pub struct Locator {
+pub struct Vivaldi {
     own: Coordinate,
     /// Recent differences between measured and estimated round trips, in seconds.
     samples: [f64; ADJUSTMENT_SAMPLES],
     /// Index of the next sample to overwrite.
     next: usize,
-    known: BTreeMap<Name, PeerSamples>,
+    peers: BTreeMap<Name, PeerSamples>,
     resets: u64,
     random: StdRng,
 }
 
-impl Locator {
+impl Vivaldi {
     /// Creates the state of a node with no measurements.
     pub fn new(seed: u64) -> Self {
         Self {
-            own: Coordinate::START,
+            own: Coordinate::ORIGIN,
             samples: [0.0; ADJUSTMENT_SAMPLES],
             next: 0,
-            known: BTreeMap::new(),
+            peers: BTreeMap::new(),
             resets: 0,
             random: StdRng::seed_from_u64(seed),
         }
@@ -174,8 +174,8 @@ impl Locator {
     }
 
     /// Returns the coordinate that `node` last sent.
-    pub fn of(&self, node: &str) -> Option<Coordinate> {
-        self.known.get(node).map(|known| known.coordinate)
+    pub fn peer_coordinate(&self, node: &str) -> Option<Coordinate> {
+        self.peers.get(node).map(|peer| peer.coordinate)
     }
 
     /// Returns how often the coordinate became invalid and was reset.
@@ -186,7 +186,7 @@ impl Locator {
     /// Removes the samples of `node`. They never expire, so the caller must do this for each node
     /// that stops being a member.
     pub fn forget(&mut self, node: &str) {
-        self.known.remove(node);
+        self.peers.remove(node);
     }
 
     /// Updates the coordinate from a round trip to `node`, which reported the coordinate `other`.
@@ -198,26 +198,26 @@ impl Locator {
         node: &Name,
         other: Coordinate,
         round_trip: Duration,
-    ) -> Result<(), LocateError> {
+    ) -> Result<(), SampleError> {
         if !other.is_valid() {
-            return Err(LocateError::Coordinate);
+            return Err(SampleError::Coordinate);
         }
-        if round_trip > ROUND_TRIP_MAX {
-            return Err(LocateError::RoundTrip(round_trip));
+        if round_trip > MAX_ROUND_TRIP {
+            return Err(SampleError::RoundTrip(round_trip));
         }
-        let known = self.known.entry(node.clone()).or_insert(PeerSamples {
+        let peer = self.peers.entry(node.clone()).or_insert(PeerSamples {
             coordinate: other,
             round_trips: [0.0; FILTER_SAMPLES],
             count: 0,
         });
-        known.coordinate = other;
-        let seconds = known.median(round_trip.as_secs_f64());
-        self.approach(&other, seconds);
-        self.adjust(&other, seconds);
-        self.fall();
+        peer.coordinate = other;
+        let seconds = peer.record_and_median(round_trip.as_secs_f64());
+        self.update_position(&other, seconds);
+        self.update_adjustment(&other, seconds);
+        self.apply_gravity();
         // Finite but huge inputs can overflow to infinity or NaN.
         if !self.own.is_valid() {
-            self.own = Coordinate::START;
+            self.own = Coordinate::ORIGIN;
             self.samples = [0.0; ADJUSTMENT_SAMPLES];
             self.resets += 1;
         }
@@ -225,42 +225,42 @@ impl Locator {
     }
 
     /// Moves the coordinate as if a spring with the length of the round trip joined the two nodes.
-    fn approach(&mut self, other: &Coordinate, seconds: f64) {
+    fn update_position(&mut self, other: &Coordinate, seconds: f64) {
         let distance = distance(&self.own, other);
-        let seconds = seconds.max(ZERO);
-        let wrong = (distance - seconds).abs() / seconds;
-        let weight = self.own.error / (self.own.error + other.error).max(ZERO);
+        let seconds = seconds.max(ZERO_THRESHOLD);
+        let relative_error = (distance - seconds).abs() / seconds;
+        let weight = self.own.error / (self.own.error + other.error).max(ZERO_THRESHOLD);
         let share = ERROR_WEIGHT * weight;
-        self.own.error = (share * wrong + self.own.error * (1.0 - share)).min(ERROR_MAX);
-        self.push(FORCE_WEIGHT * weight * (seconds - distance), other);
+        self.own.error = (share * relative_error + self.own.error * (1.0 - share)).min(MAX_ERROR);
+        self.apply_force(FORCE_WEIGHT * weight * (seconds - distance), other);
     }
 
     /// Updates the adjustment, which corrects for latency that the Euclidean model cannot express.
-    fn adjust(&mut self, other: &Coordinate, seconds: f64) {
+    fn update_adjustment(&mut self, other: &Coordinate, seconds: f64) {
         self.samples[self.next] = seconds - raw_distance(&self.own, other);
         self.next = (self.next + 1) % ADJUSTMENT_SAMPLES;
         let sum: f64 = self.samples.iter().sum();
         #[expect(clippy::cast_precision_loss, reason = "20 samples")]
-        let twice = (2 * ADJUSTMENT_SAMPLES) as f64;
-        self.own.adjustment = sum / twice;
+        let divisor = (2 * ADJUSTMENT_SAMPLES) as f64;
+        self.own.adjustment = sum / divisor;
     }
 
     /// Pulls the coordinate towards the origin, so that the pool as a whole does not drift.
-    fn fall(&mut self) {
-        let origin = Coordinate::START;
+    fn apply_gravity(&mut self) {
+        let origin = Coordinate::ORIGIN;
         let force = -(distance(&origin, &self.own) / GRAVITY_DISTANCE).powi(2);
-        self.push(force, &origin);
+        self.apply_force(force, &origin);
     }
 
     /// Moves by `force` away from `other`.
-    fn push(&mut self, force: f64, other: &Coordinate) {
-        let (direction, apart) = self.direction_from(other);
-        for (place, share) in self.own.vector.iter_mut().zip(direction) {
-            *place += share * force;
+    fn apply_force(&mut self, force: f64, other: &Coordinate) {
+        let (direction, magnitude) = self.direction_from(other);
+        for (component, share) in self.own.vector.iter_mut().zip(direction) {
+            *component += share * force;
         }
-        if apart > ZERO {
-            let height = (self.own.height + other.height) * force / apart + self.own.height;
-            self.own.height = height.max(HEIGHT_MIN);
+        if magnitude > ZERO_THRESHOLD {
+            let height = (self.own.height + other.height) * force / magnitude + self.own.height;
+            self.own.height = height.max(MIN_HEIGHT);
         }
     }
 
@@ -268,14 +268,15 @@ impl Locator {
     /// coincide, returns a random direction and zero.
     fn direction_from(&mut self, other: &Coordinate) -> ([f64; DIMENSIONS], f64) {
         let direction = difference(&self.own, other);
-        let apart = length(&direction);
-        if apart > ZERO {
-            return (direction.map(|place| place / apart), apart);
+        let magnitude = length(&direction);
+        if magnitude > ZERO_THRESHOLD {
+            return (direction.map(|component| component / magnitude), magnitude);
         }
-        let drawn: [f64; DIMENSIONS] = std::array::from_fn(|_| self.random.random_range(-0.5..0.5));
-        let long = length(&drawn);
-        if long > ZERO {
-            return (drawn.map(|place| place / long), 0.0);
+        let random_vector: [f64; DIMENSIONS] =
+            std::array::from_fn(|_| self.random.random_range(-0.5..0.5));
+        let long = length(&random_vector);
+        if long > ZERO_THRESHOLD {
+            return (random_vector.map(|component| component / long), 0.0);
         }
         let mut first = [0.0; DIMENSIONS];
         first[0] = 1.0;
@@ -288,7 +289,11 @@ fn difference(one: &Coordinate, other: &Coordinate) -> [f64; DIMENSIONS] {
 }
 
 fn length(vector: &[f64; DIMENSIONS]) -> f64 {
-    vector.iter().map(|place| place * place).sum::<f64>().sqrt()
+    vector
+        .iter()
+        .map(|component| component * component)
+        .sum::<f64>()
+        .sqrt()
 }
 
 /// Distance in seconds, without adjustments.
@@ -324,13 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn coordinate_of_an_agent_is_read_and_written_octet_for_octet() {
+    fn real_agent_coordinate_round_trips_exactly() {
         let coordinate = read_payload(&payload()).unwrap();
         assert!(
             (coordinate.error - 0.165_407).abs() < 1e-5,
             "{coordinate:?}"
         );
-        assert!(coordinate.height >= HEIGHT_MIN);
+        assert!(coordinate.height >= MIN_HEIGHT);
         let mut again = Vec::new();
         write_payload(&coordinate, &mut again);
         assert_eq!(again, payload());
@@ -338,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_and_dimensions_are_no_coordinate() {
+    fn wrong_version_or_dimensions_are_rejected() {
         assert_eq!(read_payload(b""), Err(PayloadError::Version));
         let mut other = payload();
         other[0] = 2;
@@ -349,52 +354,52 @@ mod tests {
     }
 
     #[test]
-    fn measurements_that_make_no_sense_change_nothing() {
-        let mut locator = Locator::new(1);
+    fn implausible_samples_are_ignored() {
+        let mut locator = Vivaldi::new(1);
         let node = name(1);
         for number in [f64::NAN, f64::INFINITY] {
-            let mut other = Coordinate::START;
+            let mut other = Coordinate::ORIGIN;
             other.vector[3] = number;
-            let refused = locator.measure(&node, other, Duration::from_millis(1));
-            assert_eq!(refused, Err(LocateError::Coordinate));
+            let result = locator.measure(&node, other, Duration::from_millis(1));
+            assert_eq!(result, Err(SampleError::Coordinate));
         }
-        let long = ROUND_TRIP_MAX + Duration::from_nanos(1);
-        let refused = locator.measure(&node, Coordinate::START, long);
-        assert_eq!(refused, Err(LocateError::RoundTrip(long)));
-        assert_eq!(locator.own(), Coordinate::START);
-        assert_eq!(locator.of("n1"), None);
+        let long = MAX_ROUND_TRIP + Duration::from_nanos(1);
+        let result = locator.measure(&node, Coordinate::ORIGIN, long);
+        assert_eq!(result, Err(SampleError::RoundTrip(long)));
+        assert_eq!(locator.own(), Coordinate::ORIGIN);
+        assert_eq!(locator.peer_coordinate("n1"), None);
     }
 
     #[test]
-    fn numbers_beyond_any_network_start_the_coordinate_over() {
-        let mut locator = Locator::new(1);
-        let mut other = Coordinate::START;
+    fn overflow_resets_the_coordinate() {
+        let mut locator = Vivaldi::new(1);
+        let mut other = Coordinate::ORIGIN;
         other.vector = [1e308; DIMENSIONS];
         locator
             .measure(&name(1), other, Duration::from_millis(1))
             .unwrap();
         assert_eq!(locator.resets(), 1);
-        assert_eq!(locator.own(), Coordinate::START);
+        assert_eq!(locator.own(), Coordinate::ORIGIN);
     }
 
     #[test]
-    fn one_slow_round_trip_among_three_does_not_count() {
-        let mut known = PeerSamples {
-            coordinate: Coordinate::START,
+    fn median_filter_drops_one_outlier() {
+        let mut peer = PeerSamples {
+            coordinate: Coordinate::ORIGIN,
             round_trips: [0.0; FILTER_SAMPLES],
             count: 0,
         };
         let medians: Vec<_> = [0.2, 0.1, 0.9, 0.3, 0.2]
             .into_iter()
-            .map(|seconds| known.median(seconds))
+            .map(|seconds| peer.record_and_median(seconds))
             .collect();
         assert_eq!(medians, [0.2, 0.2, 0.2, 0.3, 0.3]);
     }
 
     #[test]
-    fn two_nodes_at_one_place_part_by_the_round_trip() {
-        let mut locator = Locator::new(7);
-        let other = Coordinate::START;
+    fn coincident_nodes_separate_to_the_round_trip() {
+        let mut locator = Vivaldi::new(7);
+        let other = Coordinate::ORIGIN;
         for _ in 0..200 {
             locator
                 .measure(&name(1), other, Duration::from_millis(100))
@@ -402,26 +407,30 @@ mod tests {
         }
         let estimated = locator.own().distance(&other).as_secs_f64();
         assert!((estimated - 0.1).abs() < 0.005, "{estimated}");
-        assert!(locator.own().height >= HEIGHT_MIN);
+        assert!(locator.own().height >= MIN_HEIGHT);
     }
 
     #[test]
-    fn the_origin_pulls_a_node_that_is_far_away() {
-        let mut locator = Locator::new(7);
+    fn gravity_pulls_towards_the_origin() {
+        let mut locator = Vivaldi::new(7);
         locator.own.vector[0] = 100.0;
         let before = length(&locator.own.vector);
-        locator.fall();
+        locator.apply_gravity();
         assert!(length(&locator.own.vector) < before);
-        assert!(locator.own.vector[1..].iter().all(|place| *place == 0.0));
+        assert!(
+            locator.own.vector[1..]
+                .iter()
+                .all(|component| *component == 0.0)
+        );
     }
 
     #[test]
-    fn one_seed_gives_one_coordinate() {
+    fn same_seed_gives_same_coordinate() {
         let run = |seed| {
-            let mut locator = Locator::new(seed);
+            let mut locator = Vivaldi::new(seed);
             for number in 0..10 {
                 let trip = Duration::from_millis(10 + number);
-                locator.measure(&name(1), Coordinate::START, trip).unwrap();
+                locator.measure(&name(1), Coordinate::ORIGIN, trip).unwrap();
             }
             locator.own()
         };
@@ -439,50 +448,54 @@ mod tests {
     #[test]
     fn estimates_converge_to_the_round_trips_of_a_network() {
         const NODES: usize = 12;
-        let mut locators: Vec<_> = (0..12).map(Locator::new).collect();
+        let mut locators: Vec<_> = (0..12).map(Vivaldi::new).collect();
         let mut random = StdRng::seed_from_u64(42);
         for _ in 0..1_000 {
             for one in 0..NODES {
                 let other = (one + random.random_range(1..NODES)) % NODES;
-                let there = locators[other].own();
+                let remote = locators[other].own();
                 locators[one]
-                    .measure(&name(other), there, round_trip(one, other))
+                    .measure(&name(other), remote, round_trip(one, other))
                     .unwrap();
             }
         }
-        let (mut wrong, mut pairs) = (0.0, 0.0);
+        let (mut relative_error, mut pairs) = (0.0, 0.0);
         for one in 0..NODES {
             for other in 0..one {
                 let truth = round_trip(one, other).as_secs_f64();
                 let estimate = locators[one].own().distance(&locators[other].own());
-                wrong += (estimate.as_secs_f64() - truth).abs() / truth;
+                relative_error += (estimate.as_secs_f64() - truth).abs() / truth;
                 pairs += 1.0;
             }
         }
-        assert!(wrong / pairs < 0.1, "mean error {}", wrong / pairs);
+        assert!(
+            relative_error / pairs < 0.1,
+            "mean error {}",
+            relative_error / pairs
+        );
         assert!(locators.iter().all(|locator| locator.resets() == 0));
     }
 
     proptest! {
         #[test]
-        fn arbitrary_octets_never_panic(octets: Vec<u8>) {
-            let _ = read_payload(&octets);
+        fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
+            let _ = read_payload(&bytes);
         }
 
         #[test]
-        fn coordinate_stays_made_of_finite_numbers(
+        fn coordinate_stays_finite(
             measurements in proptest::collection::vec(
                 (proptest::array::uniform8(-1e9..1e9_f64), -9.0..9.0_f64, 0_u64..10_000_000),
                 0..50,
             ),
         ) {
-            let mut locator = Locator::new(1);
+            let mut locator = Vivaldi::new(1);
             for (vector, number, micros) in measurements {
                 let other = Coordinate { vector, error: number, adjustment: number, height: number };
                 let trip = Duration::from_micros(micros);
                 locator.measure(&name(1), other, trip).unwrap();
                 prop_assert!(locator.own().is_valid());
-                prop_assert!(locator.own().height >= HEIGHT_MIN);
+                prop_assert!(locator.own().height >= MIN_HEIGHT);
             }
         }
     }

@@ -16,10 +16,10 @@ use std::str::FromStr;
 use data_encoding::BASE64;
 
 /// Maximum number of keys. An undecryptable packet costs one attempt per key.
-pub const KEYS_MAX: usize = 64;
+pub const MAX_KEYS: usize = 64;
 
-/// Maximum size of a keyring file: [`KEYS_MAX`] of the longest keys plus ample whitespace.
-const FILE_OCTETS_MAX: u64 = 16 << 10;
+/// Maximum size of a keyring file: [`MAX_KEYS`] of the longest keys plus ample whitespace.
+const MAX_FILE_BYTES: u64 = 16 << 10;
 
 /// An AES-128, AES-192 or AES-256 key. The `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
@@ -33,10 +33,10 @@ pub enum KeyError {
     #[error("key is not base64 text")]
     Base64,
     /// The key has the wrong length.
-    #[error("key has {octets} octets, it must have 16, 24 or 32")]
+    #[error("key has {bytes} octets, it must have 16, 24 or 32")]
     Length {
         /// Actual length in bytes.
-        octets: usize,
+        bytes: usize,
     },
 }
 
@@ -45,15 +45,15 @@ impl Key {
     ///
     /// # Errors
     /// The length is not 16, 24 or 32.
-    pub fn new(octets: &[u8]) -> Result<Self, KeyError> {
-        match octets.len() {
-            16 | 24 | 32 => Ok(Self(octets.into())),
-            octets => Err(KeyError::Length { octets }),
+    pub fn new(bytes: &[u8]) -> Result<Self, KeyError> {
+        match bytes.len() {
+            16 | 24 | 32 => Ok(Self(bytes.into())),
+            bytes => Err(KeyError::Length { bytes }),
         }
     }
 
     /// Returns the raw key.
-    pub fn octets(&self) -> &[u8] {
+    pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
@@ -68,10 +68,10 @@ impl FromStr for Key {
 
     /// Parses a base64 key.
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let octets = BASE64
+        let bytes = BASE64
             .decode(text.as_bytes())
             .map_err(|_| KeyError::Base64)?;
-        Self::new(&octets)
+        Self::new(&bytes)
     }
 }
 
@@ -85,7 +85,7 @@ pub enum KeyringError {
     #[error("removing the primary key is not allowed")]
     Primary,
     /// The keyring has the maximum number of keys.
-    #[error("keyring has {KEYS_MAX} keys already, remove one first")]
+    #[error("keyring has {MAX_KEYS} keys already, remove one first")]
     Full,
 }
 
@@ -116,13 +116,13 @@ impl Keyring {
     /// Returns a keyring with `key` appended, unless it is already installed.
     ///
     /// # Errors
-    /// There are [`KEYS_MAX`] already.
+    /// There are [`MAX_KEYS`] already.
     pub fn install(&self, key: Key) -> Result<Self, KeyringError> {
         let mut keyring = self.clone();
         if self.keys.contains(&key) {
             return Ok(keyring);
         }
-        if self.keys.len() >= KEYS_MAX {
+        if self.keys.len() >= MAX_KEYS {
             return Err(KeyringError::Full);
         }
         keyring.keys.push(key);
@@ -164,19 +164,19 @@ impl Keyring {
         let mut text = String::new();
         let file = File::open(path).map_err(LoadError::Read)?;
         // Allow one extra byte to tell a file at the limit from one beyond it.
-        let mut file = file.take(FILE_OCTETS_MAX + 1);
+        let mut file = file.take(MAX_FILE_BYTES + 1);
         file.read_to_string(&mut text).map_err(LoadError::Read)?;
         if file.limit() == 0 {
-            return Err(LoadError::Long);
+            return Err(LoadError::TooLarge);
         }
-        let texts: Vec<String> = serde_json::from_str(&text).map_err(LoadError::Json)?;
+        let encoded_keys: Vec<String> = serde_json::from_str(&text).map_err(LoadError::Json)?;
         let mut keyring: Option<Self> = None;
-        for (number, text) in (1..).zip(texts) {
+        for (number, text) in (1..).zip(encoded_keys) {
             let key = text
                 .parse()
                 .map_err(|source| LoadError::Key { number, source })?;
             keyring = Some(match keyring {
-                Some(keyring) => keyring.install(key).map_err(|_| LoadError::Many)?,
+                Some(keyring) => keyring.install(key).map_err(|_| LoadError::TooManyKeys)?,
                 None => Self::new(key),
             });
         }
@@ -190,25 +190,26 @@ impl Keyring {
     /// The file could not be written. Either the old file is intact, or the new one is in place but
     /// may not survive a power failure.
     pub fn save(&self, path: &Path) -> Result<(), SaveError> {
-        let failed = |source| SaveError {
+        let to_error = |source| SaveError {
             path: path.to_owned(),
             source,
         };
         let mut name = OsString::from(path);
         name.push(".tmp");
         let temporary = PathBuf::from(name);
-        let texts: Vec<String> = self.keys.iter().map(Key::to_base64).collect();
-        let text = serde_json::to_vec_pretty(&texts).map_err(|error| failed(error.into()))?;
+        let encoded_keys: Vec<String> = self.keys.iter().map(Key::to_base64).collect();
+        let text =
+            serde_json::to_vec_pretty(&encoded_keys).map_err(|error| to_error(error.into()))?;
         // A temporary file left by a crash may have different permissions.
         match fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(to_error(error)),
             _ => {}
         }
         write_new(&temporary, &text)
             .and_then(|()| fs::rename(&temporary, path))
             .inspect_err(|_| drop(fs::remove_file(&temporary)))
             .and_then(|()| sync_directory(path))
-            .map_err(failed)
+            .map_err(to_error)
     }
 }
 
@@ -219,8 +220,8 @@ pub enum LoadError {
     #[error("the keyring file cannot be read")]
     Read(#[source] io::Error),
     /// The file exceeds the size limit.
-    #[error("the keyring file is longer than {FILE_OCTETS_MAX} octets")]
-    Long,
+    #[error("the keyring file is longer than {MAX_FILE_BYTES} octets")]
+    TooLarge,
     /// The file is not a JSON array of strings.
     #[error("the keyring file is not a JSON array of base64 keys")]
     Json(#[source] serde_json::Error),
@@ -233,8 +234,8 @@ pub enum LoadError {
         source: KeyError,
     },
     /// The file has too many keys.
-    #[error("the keyring file has more than {KEYS_MAX} keys")]
-    Many,
+    #[error("the keyring file has more than {MAX_KEYS} keys")]
+    TooManyKeys,
     /// The file has no keys.
     #[error("the keyring file has no key")]
     Empty,
@@ -275,20 +276,20 @@ mod tests {
 
     use super::*;
 
-    fn key(octet: u8) -> Key {
-        Key::new(&[octet; 16]).unwrap()
+    fn key(byte: u8) -> Key {
+        Key::new(&[byte; 16]).unwrap()
     }
 
     /// Primary 1, then 2 and 3.
-    fn three() -> Keyring {
+    fn three_keys() -> Keyring {
         let keyring = Keyring::new(key(1)).install(key(2)).unwrap();
         keyring.install(key(3)).unwrap()
     }
 
     /// A temporary directory that is removed on drop.
-    struct Directory(PathBuf);
+    struct TempDir(PathBuf);
 
-    impl Directory {
+    impl TempDir {
         fn new(name: &str) -> Self {
             let name = format!("herald-keyring-{name}-{}", std::process::id());
             let path = std::env::temp_dir().join(name);
@@ -297,19 +298,19 @@ mod tests {
         }
     }
 
-    impl Drop for Directory {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             drop(fs::remove_dir_all(&self.0));
         }
     }
 
     #[test]
-    fn a_key_is_base64_of_16_24_or_32_octets() {
-        for octets in [16, 24, 32] {
-            let key = Key::new(&vec![7; octets]).unwrap();
+    fn a_key_is_base64_of_16_24_or_32_bytes() {
+        for bytes in [16, 24, 32] {
+            let key = Key::new(&vec![7; bytes]).unwrap();
             assert_eq!(key.to_base64().parse(), Ok(key));
         }
-        let length = |octets| Err(KeyError::Length { octets });
+        let length = |bytes| Err(KeyError::Length { bytes });
         assert_eq!("AAAA".parse::<Key>(), length(3));
         assert_eq!("".parse::<Key>(), length(0));
         assert_eq!(Key::new(&[0; 33]), length(33));
@@ -318,71 +319,78 @@ mod tests {
     }
 
     #[test]
-    fn the_debug_form_of_a_keyring_shows_no_key() {
+    fn debug_output_hides_keys() {
         let shown = format!("{:?}", Keyring::new(Key::new(&[171; 16]).unwrap()));
         assert!(!shown.contains("171") && !shown.contains("q6ur"));
     }
 
     #[test]
-    fn an_installed_key_is_the_last_and_none_is_there_twice() {
-        assert_eq!(three().keys(), [key(1), key(2), key(3)]);
-        assert_eq!(three().install(key(2)), Ok(three()));
-        assert_eq!(three().install(key(1)), Ok(three()));
+    fn install_appends_without_duplicates() {
+        assert_eq!(three_keys().keys(), [key(1), key(2), key(3)]);
+        assert_eq!(three_keys().install(key(2)), Ok(three_keys()));
+        assert_eq!(three_keys().install(key(1)), Ok(three_keys()));
     }
 
     #[test]
-    fn a_used_key_becomes_the_first_and_the_primary() {
-        let keyring = three().use_key(&key(3)).unwrap();
+    fn use_key_makes_it_primary() {
+        let keyring = three_keys().use_key(&key(3)).unwrap();
         assert_eq!(keyring.primary(), &key(3));
         assert_eq!(keyring.keys(), [key(3), key(1), key(2)]);
-        assert_eq!(three().use_key(&key(4)), Err(KeyringError::Unknown));
+        assert_eq!(three_keys().use_key(&key(4)), Err(KeyringError::Unknown));
     }
 
     #[test]
     fn any_key_but_the_primary_can_be_removed() {
-        assert_eq!(three().remove(&key(2)).unwrap().keys(), [key(1), key(3)]);
-        assert_eq!(three().remove(&key(4)), Ok(three()));
-        assert_eq!(three().remove(&key(1)), Err(KeyringError::Primary));
+        assert_eq!(
+            three_keys().remove(&key(2)).unwrap().keys(),
+            [key(1), key(3)]
+        );
+        assert_eq!(three_keys().remove(&key(4)), Ok(three_keys()));
+        assert_eq!(three_keys().remove(&key(1)), Err(KeyringError::Primary));
     }
 
     #[test]
-    fn a_full_keyring_takes_no_more_keys() {
+    fn full_keyring_rejects_new_keys() {
         let mut keyring = Keyring::new(key(0));
-        for octet in 1..64 {
-            keyring = keyring.install(key(octet)).unwrap();
+        for byte in 1..64 {
+            keyring = keyring.install(key(byte)).unwrap();
         }
         assert_eq!(keyring.install(key(64)), Err(KeyringError::Full));
         assert_eq!(keyring.install(key(5)), Ok(keyring.clone()));
     }
 
     #[test]
-    fn a_keyring_file_is_read_as_it_was_written_by_its_owner_only() {
-        let directory = Directory::new("saved");
+    fn keyring_file_round_trips_and_is_private() {
+        let directory = TempDir::new("saved");
         let path = directory.0.join("local.keyring");
         fs::write(&path, "[]").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         fs::write(directory.0.join("local.keyring.tmp"), "left by a crash").unwrap();
-        three().save(&path).unwrap();
-        assert_eq!(Keyring::load(&path).unwrap(), three());
+        three_keys().save(&path).unwrap();
+        assert_eq!(Keyring::load(&path).unwrap(), three_keys());
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_keyring_that_cannot_be_saved_leaves_nothing_behind() {
-        let directory = Directory::new("unsaved");
+    fn failed_save_leaves_no_temporary_file() {
+        let directory = TempDir::new("unsaved");
         let path = directory.0.join("taken");
         fs::create_dir(&path).unwrap();
-        let error = three().save(&path).unwrap_err();
+        let error = three_keys().save(&path).unwrap_err();
         assert_eq!(error.path, path);
         assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
-        assert!(three().save(&path.join("missing").join("file")).is_err());
+        assert!(
+            three_keys()
+                .save(&path.join("missing").join("file"))
+                .is_err()
+        );
     }
 
     #[test]
-    fn a_keyring_file_in_disorder_is_refused_with_the_reason() {
-        let directory = Directory::new("disorder");
+    fn malformed_keyring_file_is_rejected_with_reason() {
+        let directory = TempDir::new("disorder");
         let path = directory.0.join("file");
         let load = |text: &str| {
             fs::write(&path, text).unwrap();
@@ -396,10 +404,13 @@ mod tests {
         assert!(matches!(second, Err(LoadError::Key { number: 2, .. })));
         let twice = load(&format!(r#"["{good}", "{good}"]"#)).unwrap();
         assert_eq!(twice, Keyring::new(key(1)));
-        assert!(matches!(load(&" ".repeat(20_000)), Err(LoadError::Long)));
-        let many: Vec<_> = (0..65).map(|octet| key(octet).to_base64()).collect();
+        assert!(matches!(
+            load(&" ".repeat(20_000)),
+            Err(LoadError::TooLarge)
+        ));
+        let many: Vec<_> = (0..65).map(|byte| key(byte).to_base64()).collect();
         let many = serde_json::to_string(&many).unwrap();
-        assert!(matches!(load(&many), Err(LoadError::Many)));
+        assert!(matches!(load(&many), Err(LoadError::TooManyKeys)));
         let missing = Keyring::load(&directory.0.join("missing"));
         assert!(matches!(missing, Err(LoadError::Read(_))));
     }

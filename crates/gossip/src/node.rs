@@ -12,7 +12,7 @@ pub type Tags = BTreeMap<String, String>;
 /// The SWIM state of a node as seen locally. The discriminants are the wire values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::FromRepr)]
 #[repr(u8)]
-pub enum State {
+pub enum SwimState {
     /// The node responds, or nobody has reported otherwise.
     Alive = 0,
     /// The node has failed a probe.

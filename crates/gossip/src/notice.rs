@@ -13,23 +13,23 @@ pub type LamportTime = u64;
 #[derive(Clone, Debug, PartialEq)]
 pub enum Notice {
     /// A member changed. Carries its new state, or its last state if it was reaped.
-    Member(Change, Member),
+    Member(MemberChange, Member),
     /// The fast prober has determined whether a member is reachable.
-    Verdict(Verdict),
+    Reachability(Reachability),
     /// A user event has arrived.
     Event(UserEvent),
     /// A member requests a keyring operation. Respond with
-    /// [`Input::AnswerKeys`](super::serf::Input::AnswerKeys).
-    Keys {
+    /// [`Input::RespondToKeyQuery`](super::serf::Input::RespondToKeyQuery).
+    KeyRequest {
         /// The sender's self-reported name.
-        by: Box<str>,
+        sender: Box<str>,
         /// The query to respond to.
         query: QueryId,
         /// The requested operation.
         operation: KeyOperation,
     },
     /// A query sent by this node received a response.
-    Answer {
+    QueryResponse {
         /// The ID of the query started with [`Input::Query`](super::serf::Input::Query).
         query: QueryId,
         /// The responding node.
@@ -38,11 +38,11 @@ pub enum Notice {
         payload: Option<Vec<u8>>,
     },
     /// A query sent by this node has reached its deadline.
-    QueryOver(QueryId),
+    QueryFinished(QueryId),
     /// The leave has propagated, so the agent may stop.
     LeftPool,
     /// The admission rules rejected a node. The driver counts and logs this.
-    Refused {
+    Rejected {
         /// The node's name.
         node: String,
         /// The node's address.
@@ -60,13 +60,13 @@ pub enum Notice {
         other: SocketAddr,
     },
     /// A Lamport clock or a member's address changed and should be written to the snapshot.
-    Remember(Memory),
+    Persist(SnapshotRecord),
 }
 
 /// A change in a member's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
-pub enum Change {
+pub enum MemberChange {
     /// The member became alive.
     Joined,
     /// The member left gracefully or was forced to leave.
@@ -81,7 +81,7 @@ pub enum Change {
 
 /// The fast prober's conclusion about whether a node is reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct Reachability {
     /// The node's name.
     pub node: Name,
     /// True if a watched node responded; false if a probe round did not reach the node.
@@ -125,7 +125,7 @@ pub enum KeyOperation {
 
 /// A record for the snapshot file, one line each.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Memory {
+pub enum SnapshotRecord {
     /// A member is alive at an address.
     Alive(Name, SocketAddr),
     /// A member is no longer alive.

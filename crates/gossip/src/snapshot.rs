@@ -18,27 +18,27 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::serf::{LamportTime, Memory, SavedMember, SavedState};
+use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
 use super::swim::Name;
 
 /// A file is never compacted below this size.
-const COMPACT_OCTETS_MIN: u64 = 128 * 1_024;
+const MIN_COMPACT_BYTES: u64 = 128 * 1_024;
 
 /// Bytes allowed per member before the file is compacted.
-const COMPACT_OCTETS_EACH: u64 = 256;
+const COMPACT_BYTES_PER_MEMBER: u64 = 256;
 
 /// Maximum file size at startup. This program never writes a larger file.
-const READ_OCTETS_MAX: u64 = 256 * 1_024 * 1_024;
+const MAX_FILE_BYTES: u64 = 256 * 1_024 * 1_024;
 
 /// Interval between writes, and so the most that a crash can lose.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Buffers records until [`Snapshot::write`] persists them.
+/// Buffers records until [`Snapshot::run_writer`] persists them.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
     /// Records that have not been written yet.
     pending: Mutex<PendingRecords>,
-    woken: Notify,
+    wakeup: Notify,
 }
 
 /// The latest record per member and clock, so the size is bounded by the members regardless of
@@ -60,15 +60,15 @@ struct Clocks {
 
 /// The open snapshot file and the state it contains.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct SnapshotFile {
     path: PathBuf,
     file: File,
-    octets: u64,
-    known: SavedState,
+    size_bytes: u64,
+    state: SavedState,
     rejoin_after_leave: bool,
 }
 
-impl Store {
+impl SnapshotFile {
     /// Opens or creates the file at `path` and replays it. A `leave` record clears the state unless
     /// `rejoin_after_leave` is set.
     ///
@@ -85,45 +85,46 @@ impl Store {
             .create(true)
             .truncate(false)
             .open(path)?;
-        if file.metadata()?.len() > READ_OCTETS_MAX {
-            let text = format!("snapshot is longer than {READ_OCTETS_MAX} octets");
+        if file.metadata()?.len() > MAX_FILE_BYTES {
+            let text = format!("snapshot is longer than {MAX_FILE_BYTES} octets");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let mut content = Vec::new();
-        (&file).take(READ_OCTETS_MAX).read_to_end(&mut content)?;
+        (&file).take(MAX_FILE_BYTES).read_to_end(&mut content)?;
         // Drop a last line torn by a crash, so that the next record starts on a new line.
-        let whole = content.iter().rposition(|octet| *octet == b'\n');
-        content.truncate(whole.map_or(0, |end| end + 1));
-        let octets = u64::try_from(content.len()).unwrap_or(READ_OCTETS_MAX);
-        file.set_len(octets)?;
+        let last_newline = content.iter().rposition(|byte| *byte == b'\n');
+        content.truncate(last_newline.map_or(0, |end| end + 1));
+        let bytes = u64::try_from(content.len()).unwrap_or(MAX_FILE_BYTES);
+        file.set_len(bytes)?;
         file.seek(SeekFrom::End(0))?;
-        let mut known = SavedState::default();
-        known.replay(&content, rejoin_after_leave);
+        let mut state = SavedState::default();
+        state.replay(&content, rejoin_after_leave);
         Ok(Self {
             path: path.to_owned(),
             file,
-            octets,
-            known,
+            size_bytes: bytes,
+            state,
             rejoin_after_leave,
         })
     }
 
     /// Returns the persisted state.
-    pub(crate) fn remembered(&self) -> SavedState {
-        self.known.clone()
+    pub(crate) fn saved_state(&self) -> SavedState {
+        self.state.clone()
     }
 
     /// Appends and syncs the pending records, then compacts the file if it has grown too large.
     fn append(&mut self, pending: &PendingRecords) -> io::Result<()> {
         let lines = pending.lines();
-        self.known.replay(lines.as_bytes(), self.rejoin_after_leave);
+        self.state.replay(lines.as_bytes(), self.rejoin_after_leave);
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
-        self.octets += u64::try_from(lines.len()).unwrap_or(READ_OCTETS_MAX);
+        self.size_bytes += u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
         // A line with tags is about four times as long.
-        let members = self.known.alive.len() + 4 * self.known.members.len();
+        let members = self.state.alive.len() + 4 * self.state.members.len();
         let members = u64::try_from(members).unwrap_or(u64::MAX);
-        if self.octets > COMPACT_OCTETS_MIN.max(members.saturating_mul(COMPACT_OCTETS_EACH)) {
+        if self.size_bytes > MIN_COMPACT_BYTES.max(members.saturating_mul(COMPACT_BYTES_PER_MEMBER))
+        {
             self.compact()?;
         }
         Ok(())
@@ -132,19 +133,19 @@ impl Store {
     /// Rewrites the file from the current state. Writes a temporary file and renames it, so that a
     /// crash leaves one complete version.
     fn compact(&mut self) -> io::Result<()> {
-        let mut beside = self.path.clone().into_os_string();
-        beside.push(".compact");
-        let beside = PathBuf::from(beside);
-        let lines = self.known.lines();
-        let mut file = File::create(&beside)?;
+        let mut temp_path = self.path.clone().into_os_string();
+        temp_path.push(".compact");
+        let temp_path = PathBuf::from(temp_path);
+        let lines = self.state.lines();
+        let mut file = File::create(&temp_path)?;
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&beside, &self.path)?;
+        fs::rename(&temp_path, &self.path)?;
         if let Some(directory) = self.path.parent() {
             File::open(directory)?.sync_all()?;
         }
         self.file = file;
-        self.octets = u64::try_from(lines.len()).unwrap_or(READ_OCTETS_MAX);
+        self.size_bytes = u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
         Ok(())
     }
 }
@@ -155,12 +156,12 @@ impl SavedState {
         let members = self.alive.iter().map(|(name, at)| (name, Some(*at)));
         let clocks = [self.clock, self.event_clock, self.query_clock];
         let saved = self.members.iter().map(|(name, it)| (name, Some(it)));
-        saved_lines(saved) + &lines(members, clocks.map(Some))
+        format_saved_members(saved) + &format_records(members, clocks.map(Some))
     }
 
     /// Applies the lines of a file.
     fn replay(&mut self, content: &[u8], rejoin_after_leave: bool) {
-        for line in content.split(|octet| *octet == b'\n') {
+        for line in content.split(|byte| *byte == b'\n') {
             let Ok(line) = std::str::from_utf8(line) else {
                 continue;
             };
@@ -170,10 +171,10 @@ impl SavedState {
                 }
                 continue;
             }
-            let Some((what, value)) = line.split_once(": ") else {
+            let Some((kind, value)) = line.split_once(": ") else {
                 continue;
             };
-            match what {
+            match kind {
                 "alive" => self.read_alive(value),
                 "not-alive" => drop(self.alive.remove(value)),
                 "member" => match serde_json::from_str::<(String, Option<SavedMember>)>(value) {
@@ -208,12 +209,14 @@ impl PendingRecords {
         let members = self.members.iter().map(|(name, at)| (name, *at));
         let clocks = [self.clocks.member, self.clocks.event, self.clocks.query];
         let saved = self.saved.iter().map(|(name, it)| (name, it.as_ref()));
-        saved_lines(saved) + &lines(members, clocks) + if self.leave { "leave\n" } else { "" }
+        format_saved_members(saved)
+            + &format_records(members, clocks)
+            + if self.leave { "leave\n" } else { "" }
     }
 }
 
 /// Formats a line for each member and for each clock that is set.
-fn lines<'a>(
+fn format_records<'a>(
     members: impl Iterator<Item = (&'a Name, Option<SocketAddr>)>,
     times: [Option<LamportTime>; 3],
 ) -> String {
@@ -226,7 +229,9 @@ fn lines<'a>(
     members.chain(clocks).collect()
 }
 
-fn saved_lines<'a>(members: impl Iterator<Item = (&'a String, Option<&'a SavedMember>)>) -> String {
+fn format_saved_members<'a>(
+    members: impl Iterator<Item = (&'a String, Option<&'a SavedMember>)>,
+) -> String {
     let records = members.filter_map(|member| serde_json::to_string(&member).ok());
     records
         .map(|record| ["member: ", &record, "\n"].concat())
@@ -234,51 +239,59 @@ fn saved_lines<'a>(members: impl Iterator<Item = (&'a String, Option<&'a SavedMe
 }
 
 impl Snapshot {
-    /// Queues the full state of a member, or its removal. Like [`Snapshot::remember`], this never
+    /// Queues the full state of a member, or its removal. Like [`Snapshot::record`], this never
     /// blocks.
-    pub(crate) fn save(&self, name: &str, member: Option<SavedMember>) {
+    pub(crate) fn save_member(&self, name: &str, member: Option<SavedMember>) {
         self.lock().saved.insert(name.to_owned(), member);
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Queues one record without blocking. It reaches the disk within half a second.
-    pub(crate) fn remember(&self, memory: Memory) {
+    pub(crate) fn record(&self, record: SnapshotRecord) {
         let mut pending = self.lock();
-        match memory {
+        match record {
             // A name with a line break could inject arbitrary records.
-            Memory::Alive(name, _) | Memory::NotAlive(name) if name.contains(['\n', '\r']) => {
+            SnapshotRecord::Alive(name, _) | SnapshotRecord::NotAlive(name)
+                if name.contains(['\n', '\r']) =>
+            {
                 return;
             }
-            Memory::Alive(name, address) => drop(pending.members.insert(name, Some(address))),
-            Memory::NotAlive(name) => drop(pending.members.insert(name, None)),
-            Memory::Clock(time) => pending.clocks.member = Some(time),
-            Memory::EventClock(time) => pending.clocks.event = Some(time),
-            Memory::QueryClock(time) => pending.clocks.query = Some(time),
-            Memory::Leave => pending.leave = true,
+            SnapshotRecord::Alive(name, address) => {
+                pending.members.insert(name, Some(address));
+            }
+            SnapshotRecord::NotAlive(name) => drop(pending.members.insert(name, None)),
+            SnapshotRecord::Clock(time) => pending.clocks.member = Some(time),
+            SnapshotRecord::EventClock(time) => pending.clocks.event = Some(time),
+            SnapshotRecord::QueryClock(time) => pending.clocks.query = Some(time),
+            SnapshotRecord::Leave => pending.leave = true,
         }
         drop(pending);
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Writes queued records until `stopping` is cancelled, then flushes once more.
-    pub(crate) async fn write(self: Arc<Self>, mut store: Store, stopping: CancellationToken) {
+    pub(crate) async fn run_writer(
+        self: Arc<Self>,
+        mut store: SnapshotFile,
+        stopping: CancellationToken,
+    ) {
         let mut failing = false;
         loop {
             let stop = tokio::select! {
                 () = stopping.cancelled() => true,
-                () = self.woken.notified() => false,
+                () = self.wakeup.notified() => false,
             };
             let pending = std::mem::take(&mut *self.lock());
             let write = move || (store.append(&pending), store);
-            let Ok((written, open)) = tokio::task::spawn_blocking(write).await else {
+            let Ok((result, returned_store)) = tokio::task::spawn_blocking(write).await else {
                 return; // The runtime is shutting down.
             };
-            match written {
+            match result {
                 Ok(()) => failing = false,
                 // Log only the first of consecutive failures, as on a full disk.
                 Err(error) if !failing => {
                     failing = true;
-                    let path = open.path.display();
+                    let path = returned_store.path.display();
                     tracing::error!("cannot write the snapshot {path}: {error}");
                 }
                 Err(_) => {}
@@ -286,7 +299,7 @@ impl Snapshot {
             if stop {
                 return;
             }
-            store = open;
+            store = returned_store;
             // Wait between writes, so that a burst of records shares one sync.
             tokio::select! {
                 () = stopping.cancelled() => {}
@@ -305,9 +318,9 @@ impl Snapshot {
 mod tests {
     use super::*;
 
-    struct Directory(PathBuf);
+    struct TempDir(PathBuf);
 
-    impl Directory {
+    impl TempDir {
         fn new(name: &str) -> Self {
             let name = format!("herald-snapshot-{}-{name}", std::process::id());
             let path = std::env::temp_dir().join(name);
@@ -317,30 +330,34 @@ mod tests {
         fn file(&self) -> PathBuf {
             self.0.join("local.snapshot")
         }
-        fn with(name: &str, content: &str) -> Self {
+        fn with_content(name: &str, content: &str) -> Self {
             let directory = Self::new(name);
             fs::write(directory.file(), content).unwrap();
             directory
         }
-        fn remembered(&self, rejoin_after_leave: bool) -> SavedState {
-            let store = Store::open(&self.file(), rejoin_after_leave);
-            store.unwrap().remembered()
+        fn saved_state(&self, rejoin_after_leave: bool) -> SavedState {
+            let store = SnapshotFile::open(&self.file(), rejoin_after_leave);
+            store.unwrap().saved_state()
         }
     }
 
-    impl Drop for Directory {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 
-    fn at(address: &str) -> SocketAddr {
+    fn address(address: &str) -> SocketAddr {
         address.parse().unwrap()
     }
 
-    fn all() -> PendingRecords {
+    fn sample_records() -> PendingRecords {
         PendingRecords {
-            members: [("a".into(), Some(at("10.0.0.1:8301"))), ("b".into(), None)].into(),
+            members: [
+                ("a".into(), Some(address("10.0.0.1:8301"))),
+                ("b".into(), None),
+            ]
+            .into(),
             saved: HashMap::new(),
             clocks: Clocks {
                 member: Some(5),
@@ -352,20 +369,20 @@ mod tests {
     }
 
     #[test]
-    fn what_serf_agents_write_is_read() {
-        let directory = Directory::with(
+    fn reads_snapshot_written_by_serf() {
+        let directory = TempDir::with_content(
             "serf",
             "alive: a 10.0.0.1:7946\nclock: 3\nalive: b c 10.0.0.2:7946\nevent-clock: 4\n\
              alive: d [::1]:7946\nnot-alive: a\ncoordinate: {\"Vec\":[0]}\n# comment\n\
              query-clock: 5\nalive: e nowhere\nclock: x\n\nalive: torn 10.0.0.3:79",
         );
-        let remembered = directory.remembered(false);
+        let saved_state = directory.saved_state(false);
         let alive = [("b c", "10.0.0.2:7946"), ("d", "[::1]:7946")];
         assert_eq!(
-            remembered,
+            saved_state,
             SavedState {
                 alive: alive
-                    .map(|(name, address)| (name.into(), at(address)))
+                    .map(|(name, text)| (name.into(), address(text)))
                     .into(),
                 clock: 3,
                 event_clock: 4,
@@ -376,63 +393,73 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_line_does_not_spoil_the_next_one() {
-        let directory = Directory::with("torn", "alive: z 10.0.0.9:1\nalive: torn 10.0.0.3:79");
-        let mut store = Store::open(&directory.file(), false).unwrap();
-        store.append(&all()).unwrap();
-        let names = Vec::from_iter(directory.remembered(false).alive);
+    fn torn_line_does_not_corrupt_the_next() {
+        let directory =
+            TempDir::with_content("torn", "alive: z 10.0.0.9:1\nalive: torn 10.0.0.3:79");
+        let mut store = SnapshotFile::open(&directory.file(), false).unwrap();
+        store.append(&sample_records()).unwrap();
+        let names = Vec::from_iter(directory.saved_state(false).alive);
         let expected = [("a", "10.0.0.1:8301"), ("z", "10.0.0.9:1")];
         assert_eq!(
             names,
-            expected.map(|(name, address)| (name.into(), at(address)))
+            expected.map(|(name, text)| (name.into(), address(text)))
         );
     }
 
     #[test]
-    fn a_leave_clears_unless_it_is_to_be_rejoined() {
+    fn leave_clears_state_unless_rejoin_is_set() {
         let content = "alive: a 10.0.0.1:7946\nclock: 3\nleave\nevent-clock: 4\n";
-        let directory = Directory::with("leave", content);
-        let cleared = directory.remembered(false);
+        let directory = TempDir::with_content("leave", content);
+        let cleared = directory.saved_state(false);
         assert_eq!(cleared.alive, [].into());
         assert_eq!((cleared.clock, cleared.event_clock), (0, 4));
-        let kept = directory.remembered(true);
-        assert_eq!(kept.alive.len(), 1);
-        assert_eq!((kept.clock, kept.event_clock), (3, 4));
+        let retained = directory.saved_state(true);
+        assert_eq!(retained.alive.len(), 1);
+        assert_eq!((retained.clock, retained.event_clock), (3, 4));
     }
 
     #[test]
-    fn a_long_file_is_written_anew_and_says_the_same() {
-        let directory = Directory::new("compact");
-        let mut store = Store::open(&directory.file(), false).unwrap();
+    fn compaction_preserves_state() {
+        let directory = TempDir::new("compact");
+        let mut store = SnapshotFile::open(&directory.file(), false).unwrap();
         let mut longest = 0;
         for clock in 0..1_000 {
             let many = |of| (0..20).map(move |n| (format!("{of}{n:030}").into(), None));
-            let mut pending = all();
+            let mut pending = sample_records();
             pending.members.extend(many('x'));
             pending.clocks.member = Some(clock);
             store.append(&pending).unwrap();
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }
-        assert!(longest <= COMPACT_OCTETS_MIN + 2_000, "{longest}");
-        let known = store.known.clone();
-        assert_eq!(known.clock, 999);
+        assert!(longest <= MIN_COMPACT_BYTES + 2_000, "{longest}");
+        let state = store.state.clone();
+        assert_eq!(state.clock, 999);
         drop(store);
-        assert_eq!(Store::open(&directory.file(), false).unwrap().known, known);
+        assert_eq!(
+            SnapshotFile::open(&directory.file(), false).unwrap().state,
+            state
+        );
     }
 
     #[tokio::test]
-    async fn what_was_told_before_the_end_is_in_the_file() {
-        let directory = Directory::new("stop");
-        let store = Store::open(&directory.file(), false).unwrap();
+    async fn pending_records_are_flushed_on_shutdown() {
+        let directory = TempDir::new("stop");
+        let store = SnapshotFile::open(&directory.file(), false).unwrap();
         let snapshot = Arc::new(Snapshot::default());
-        snapshot.remember(Memory::Alive("a".into(), at("10.0.0.1:8301")));
-        snapshot.remember(Memory::Alive("evil\nleave".into(), at("10.0.0.2:8301")));
-        snapshot.remember(Memory::Clock(9));
+        snapshot.record(SnapshotRecord::Alive("a".into(), address("10.0.0.1:8301")));
+        snapshot.record(SnapshotRecord::Alive(
+            "evil\nleave".into(),
+            address("10.0.0.2:8301"),
+        ));
+        snapshot.record(SnapshotRecord::Clock(9));
         let stopping = CancellationToken::new();
         stopping.cancel();
-        snapshot.write(store, stopping).await;
-        let remembered = directory.remembered(false);
-        assert_eq!(remembered.alive, [("a".into(), at("10.0.0.1:8301"))].into());
-        assert_eq!(remembered.clock, 9);
+        snapshot.run_writer(store, stopping).await;
+        let saved_state = directory.saved_state(false);
+        assert_eq!(
+            saved_state.alive,
+            [("a".into(), address("10.0.0.1:8301"))].into()
+        );
+        assert_eq!(saved_state.clock, 9);
     }
 }

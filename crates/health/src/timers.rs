@@ -35,13 +35,13 @@ impl<K: Ord + Clone> Timers<K> {
     }
 
     /// Returns the earliest deadline.
-    pub fn next(&self) -> Option<Instant> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         self.by_time.first().map(|(deadline, _)| *deadline)
     }
 
     /// Removes and returns the key with the earliest deadline, if that has passed.
-    pub fn pop(&mut self, now: Instant) -> Option<K> {
-        self.next().filter(|deadline| *deadline <= now)?;
+    pub fn pop_expired(&mut self, now: Instant) -> Option<K> {
+        self.next_deadline().filter(|deadline| *deadline <= now)?;
         let (_, key) = self.by_time.pop_first()?;
         self.by_key.remove(&key);
         Some(key)
@@ -56,7 +56,7 @@ mod tests {
     use herald_base::clock;
 
     #[test]
-    fn keys_come_in_order_of_their_latest_deadline() {
+    fn keys_pop_in_order_of_current_deadline() {
         let now = clock::now();
         let at = |seconds| now + Duration::from_secs(seconds);
         let mut timers = Timers::default();
@@ -65,12 +65,12 @@ mod tests {
         timers.set(&"c", Some(at(2)));
         timers.set(&"a", Some(at(3)));
         timers.set(&"c", None);
-        assert_eq!(timers.next(), Some(at(2)));
-        assert_eq!(timers.pop(at(1)), None);
-        assert_eq!(timers.pop(at(9)), Some("b"));
-        assert_eq!(timers.pop(at(9)), Some("a"));
-        assert_eq!(timers.pop(at(9)), None);
-        assert_eq!(timers.next(), None);
+        assert_eq!(timers.next_deadline(), Some(at(2)));
+        assert_eq!(timers.pop_expired(at(1)), None);
+        assert_eq!(timers.pop_expired(at(9)), Some("b"));
+        assert_eq!(timers.pop_expired(at(9)), Some("a"));
+        assert_eq!(timers.pop_expired(at(9)), None);
+        assert_eq!(timers.next_deadline(), None);
         assert!(!timers.contains(&"a"));
     }
 }

@@ -7,8 +7,8 @@ use axum::http::Uri;
 use tokio_util::sync::CancellationToken;
 
 use herald_api::Api;
-use herald_api::turns::Turns;
-use herald_base::conn_limit::Clients;
+use herald_api::encode_limiter::EncodeLimiter;
+use herald_base::conn_limit::ConnectionLimiter;
 use herald_base::metrics::Metrics;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
@@ -16,10 +16,10 @@ use herald_local::Local;
 use herald_local::events::Events;
 
 use crate::control::Control;
-use crate::endpoints::agent::refusals;
+use crate::endpoints::agent::rejection_log;
 use crate::server::body;
-use crate::server::counts::Counts;
-use crate::server::path::KEYS;
+use crate::server::metrics::HttpMetrics;
+use crate::server::path::KV_PREFIX;
 
 /// The components and limits available to every handler.
 pub(crate) struct App {
@@ -36,40 +36,40 @@ pub(crate) struct App {
     /// User events received by this agent.
     pub(crate) events: Events,
     /// Metrics of the HTTP server.
-    pub(crate) counts: Counts,
+    pub(crate) http_metrics: HttpMetrics,
     /// The agent's metrics registry.
     pub(crate) metrics: Metrics,
     /// Prometheus output is enabled if this is positive.
     pub(crate) prometheus_retention: Duration,
     /// Default size and time limits for a request body.
-    pub(crate) bounds: body::Bounds,
+    pub(crate) body_limits: body::BodyLimits,
     /// Memory budget shared by all request bodies.
-    pub(crate) bodies: body::Budget,
+    pub(crate) body_budget: body::BodyBudget,
     /// The clients of `/v1/agent/monitor`.
-    pub(crate) listeners: Arc<Clients>,
+    pub(crate) log_subscribers: Arc<ConnectionLimiter>,
     /// Limits how many large responses are encoded at once, since each takes a thread and much
     /// memory.
-    pub(crate) turns: Turns,
+    pub(crate) encode_limiter: EncodeLimiter,
     /// Rate-limited log of rejected registrations and check updates.
-    pub(crate) refusals: refusals::Refusals,
+    pub(crate) rejection_log: rejection_log::RejectionLog,
     pub(crate) stopping: CancellationToken,
 }
 
 /// The state that axum passes to handlers.
-pub(crate) type Shared = Arc<App>;
+pub(crate) type SharedApp = Arc<App>;
 
 impl App {
     /// Returns the body limits for `uri`. KV values and transactions have their own size limits.
-    pub(crate) fn bounds_of(&self, uri: &Uri) -> body::Bounds {
+    pub(crate) fn body_limits_for(&self, uri: &Uri) -> body::BodyLimits {
         let limits = self.api.limits();
-        let octets_max = match uri.path() {
-            "/v1/txn" => limits.txn_octets_max,
-            path if path.starts_with(KEYS) => limits.value_octets_max,
-            _ => return self.bounds,
+        let max_bytes = match uri.path() {
+            "/v1/txn" => limits.max_txn_bytes,
+            path if path.starts_with(KV_PREFIX) => limits.max_value_bytes,
+            _ => return self.body_limits,
         };
-        body::Bounds {
-            octets_max,
-            ..self.bounds
+        body::BodyLimits {
+            max_bytes,
+            ..self.body_limits
         }
     }
 }

@@ -11,7 +11,7 @@ use herald_types::{Datacenter, Member, NodeId, NodeName};
 
 /// Identity and build information of an agent. Constant while the agent runs.
 #[derive(Clone, Debug)]
-pub struct Description {
+pub struct AgentDescription {
     /// The node name.
     pub node: NodeName,
     /// The node ID.
@@ -78,7 +78,7 @@ pub type RemovalFuture = Pin<Box<dyn Future<Output = Result<(), RemoveError>> + 
 /// Queries and controls the running agent.
 pub trait Control: Send + Sync + 'static {
     /// Returns the agent's identity and build information.
-    fn description(&self) -> &Description;
+    fn description(&self) -> &AgentDescription;
 
     /// Returns the effective configuration for display, without secrets.
     fn configuration(&self) -> Arc<serde_json::Value>;
@@ -97,7 +97,7 @@ pub trait Control: Send + Sync + 'static {
     fn monitor(&self) -> &Monitor;
 
     /// Returns information about the host, in Consul's format. Blocks on file I/O.
-    fn machine(&self) -> serde_json::Value;
+    fn host_info(&self) -> serde_json::Value;
 
     /// Returns the statistics for `herald info`, keyed by group and then by name.
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>>;

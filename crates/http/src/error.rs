@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 
-use herald_api::turns::TurnError;
-use herald_api::{MethodError, ProposeError, QueryMiss, RemoteError};
+use herald_api::encode_limiter::EncodeLimitError;
+use herald_api::{MethodError, ProposeError, QueryLookupError, RemoteError};
 
 use super::reply;
 
@@ -58,27 +58,27 @@ impl ApiError {
     }
 
     /// Adds `Retry-After`: the same request may succeed soon.
-    pub(crate) fn retry(mut self) -> Self {
+    pub(crate) fn with_retry_after(mut self) -> Self {
         self.retry = true;
         self
     }
 
     /// Closes the connection after the response, because the next request could not be
     /// distinguished from the rest of this one.
-    pub(crate) fn close(mut self) -> Self {
+    pub(crate) fn with_connection_close(mut self) -> Self {
         self.close = true;
         self
     }
 
     /// Adds the index headers of a failed read.
-    pub(crate) fn indexed(mut self) -> Self {
+    pub(crate) fn with_index_headers(mut self) -> Self {
         self.indexed = true;
         self
     }
 
     /// Converts a failed read of the replicated state, adding index headers.
-    pub(crate) fn of_read(error: MethodError) -> Self {
-        Self::from(error).indexed()
+    pub(crate) fn from_read(error: MethodError) -> Self {
+        Self::from(error).with_index_headers()
     }
 
     /// Returns the response body.
@@ -110,7 +110,7 @@ impl IntoResponse for ApiError {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         if self.indexed {
-            reply::mark_failed_read(headers);
+            reply::set_failed_read_headers(headers);
         }
         response
     }
@@ -121,9 +121,9 @@ impl From<RemoteError> for ApiError {
         let text = error.to_string();
         match error {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
-            RemoteError::Unavailable(_) => Self::internal(text).retry(),
+            RemoteError::Unavailable(_) => Self::internal(text).with_retry_after(),
             // Consul agents also return 500 here, since they cannot tell whose fault it is.
-            RemoteError::Refused(_)
+            RemoteError::Rejected(_)
             | RemoteError::Full(_)
             | RemoteError::NameTaken(_)
             | RemoteError::Failed(_) => Self::internal(text),
@@ -135,41 +135,43 @@ impl From<MethodError> for ApiError {
     fn from(error: MethodError) -> Self {
         let text = error.to_string();
         match error {
-            MethodError::NoPathToDatacenter | MethodError::Invalid(_) | MethodError::Refused(_) => {
-                Self::bad_request(text)
-            }
+            MethodError::NoPathToDatacenter
+            | MethodError::Invalid(_)
+            | MethodError::Rejected(_) => Self::bad_request(text),
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
-            MethodError::Query(QueryMiss::NotFound) => Self::not_found(text),
-            MethodError::Query(QueryMiss::TemplateById) => Self::bad_request(text),
-            MethodError::Turn(error) => error.into(),
+            MethodError::Query(QueryLookupError::NotFound) => Self::not_found(text),
+            MethodError::Query(QueryLookupError::TemplateById) => Self::bad_request(text),
+            MethodError::EncodeLimit(error) => error.into(),
             MethodError::Full(_) | MethodError::TooMany(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)
             }
             MethodError::NoServers
-            | MethodError::Fresh(_)
-            | MethodError::Propose(ProposeError::NoLeader | ProposeError::NoRoom) => {
-                Self::internal(text).retry()
+            | MethodError::Consistency(_)
+            | MethodError::Propose(ProposeError::NoLeader | ProposeError::DiskFull) => {
+                Self::internal(text).with_retry_after()
             }
-            MethodError::Matched(_)
+            MethodError::InvalidCompat(_)
             | MethodError::UnknownKind(_)
             | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
             MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
             }
             MethodError::Propose(ProposeError::Busy { .. } | ProposeError::Backlog { .. }) => {
-                Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry()
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
             }
             MethodError::Remote(error) => error.into(),
         }
     }
 }
 
-impl From<TurnError> for ApiError {
-    fn from(error: TurnError) -> Self {
+impl From<EncodeLimitError> for ApiError {
+    fn from(error: EncodeLimitError) -> Self {
         let text = error.to_string();
         match error {
-            TurnError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, text).retry(),
-            TurnError::Stopping => Self::internal(text).retry(),
+            EncodeLimitError::Busy => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, text).with_retry_after()
+            }
+            EncodeLimitError::Stopping => Self::internal(text).with_retry_after(),
         }
     }
 }
@@ -179,7 +181,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use herald_store::catalog::Refusal;
+    use herald_store::catalog::CatalogError;
 
     fn status_of(error: impl Into<ApiError>) -> (u16, bool) {
         let response = error.into().into_response();
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_may_succeed_later_say_so() {
+    fn retryable_write_errors_set_retry_after() {
         assert_eq!(
             status_of(MethodError::Propose(ProposeError::NoLeader)),
             (500, true)
@@ -205,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn a_client_agent_without_servers_says_so_in_the_words_that_clients_know() {
-        let error = ApiError::of_read(MethodError::NoServers);
+    fn no_servers_error_matches_consul() {
+        let error = ApiError::from_read(MethodError::NoServers);
         assert_eq!(error.text(), "No known Consul servers");
         let response = error.into_response();
         assert_eq!(response.status().as_u16(), 500);
@@ -216,23 +218,23 @@ mod tests {
     }
 
     #[test]
-    fn large_answers_without_a_turn_are_503() {
-        assert_eq!(status_of(TurnError::Busy), (503, true));
-        assert_eq!(status_of(TurnError::Stopping), (500, true));
+    fn busy_encode_limiter_is_503() {
+        assert_eq!(status_of(EncodeLimitError::Busy), (503, true));
+        assert_eq!(status_of(EncodeLimitError::Stopping), (500, true));
     }
 
     #[test]
-    fn mistakes_of_the_client_are_400() {
+    fn client_errors_are_400() {
         assert_eq!(
-            status_of(ApiError::of_read(MethodError::NoPathToDatacenter)),
+            status_of(ApiError::from_read(MethodError::NoPathToDatacenter)),
             (400, false)
         );
         assert_eq!(status_of(MethodError::NoPathToDatacenter), (400, false));
-        let refusal = Refusal::MissingService {
+        let refusal = CatalogError::MissingService {
             node: "a".to_owned(),
         };
         assert_eq!(
-            status_of(MethodError::Refused(refusal.into())),
+            status_of(MethodError::Rejected(refusal.into())),
             (400, false)
         );
     }

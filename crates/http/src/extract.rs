@@ -13,21 +13,21 @@ use axum::http::request::Parts;
 
 use herald_api::MethodError;
 use herald_base::document::{self, Dialect, Fields, Node, Problem};
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 use herald_types::{Consistency, Index, RequestContext};
 
-use super::Shared;
+use super::SharedApp;
 use super::error::ApiError;
-use super::query::{Query, cut};
+use super::query::{Query, quote_truncated};
 use crate::server::body;
 
 /// The client's address, which the server adds to each request's extensions.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Client(pub(crate) SocketAddr);
+pub(crate) struct ClientAddr(pub(crate) SocketAddr);
 
 /// The path after a route's prefix, percent-decoded once. It may be empty or contain slashes.
 #[derive(Clone, Debug)]
-pub(crate) struct Tail(pub(crate) String);
+pub(crate) struct PathTail(pub(crate) String);
 
 /// The caller's token, for endpoints that ignore the rest of the context.
 pub(crate) struct Token(pub(crate) Option<Arc<str>>);
@@ -47,7 +47,7 @@ pub(crate) struct ApiJson<T>(pub(crate) T);
 
 /// An undecoded request body, read within the body limits.
 #[derive(Debug)]
-pub(crate) struct Octets(pub(crate) Vec<u8>);
+pub(crate) struct RawBody(pub(crate) Vec<u8>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Query {
     type Rejection = ApiError;
@@ -60,7 +60,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Query {
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Tail {
+impl<S: Send + Sync> FromRequestParts<S> for PathTail {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let tail = parts.extensions.get::<Self>().cloned();
@@ -75,20 +75,20 @@ impl<S: Send + Sync> FromRequestParts<S> for Context {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let query = Query::from_request_parts(parts, state).await?;
-        let client = parts.extensions.get::<Client>();
-        let asked = query.get_filled("datacenter");
-        let datacenter = match asked.or_else(|| query.get_filled("dc")) {
+        let client = parts.extensions.get::<ClientAddr>();
+        let requested = query.get_non_empty("datacenter");
+        let datacenter = match requested.or_else(|| query.get_non_empty("dc")) {
             None => None,
             Some(name) => {
-                let known = name.parse();
-                Some(known.map_err(|_| ApiError::of_read(MethodError::NoPathToDatacenter))?)
+                let parsed = name.parse();
+                Some(parsed.map_err(|_| ApiError::from_read(MethodError::NoPathToDatacenter))?)
             }
         };
         Ok(Self(RequestContext {
             cache: None,
             token: token(&parts.headers, &query),
             datacenter,
-            peer: query.get_filled("peer").map(Into::into),
+            peer: query.get_non_empty("peer").map(Into::into),
             consistency: consistency(&query)?,
             index: index(&query)?,
             wait: wait(&query)?,
@@ -108,20 +108,26 @@ impl<S: Send + Sync> FromRequestParts<S> for Token {
     }
 }
 
-impl<T: ApiBody> FromRequest<Shared> for ApiJson<T> {
+impl<T: ApiBody> FromRequest<SharedApp> for ApiJson<T> {
     type Rejection = ApiError;
-    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
-        let Octets(octets) = Octets::from_request(request, app).await?;
-        decode_body(&octets).map(Self)
+    async fn from_request(request: Request, app: &SharedApp) -> Result<Self, ApiError> {
+        let RawBody(bytes) = RawBody::from_request(request, app).await?;
+        decode_body(&bytes).map(Self)
     }
 }
 
-impl FromRequest<Shared> for Octets {
+impl FromRequest<SharedApp> for RawBody {
     type Rejection = ApiError;
-    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
-        let bounds = app.bounds_of(request.uri());
-        let octets = body::read(request.into_body(), bounds, &app.bodies, &app.counts).await?;
-        Ok(Self(octets))
+    async fn from_request(request: Request, app: &SharedApp) -> Result<Self, ApiError> {
+        let limits = app.body_limits_for(request.uri());
+        let bytes = body::read(
+            request.into_body(),
+            limits,
+            &app.body_budget,
+            &app.http_metrics,
+        )
+        .await?;
+        Ok(Self(bytes))
     }
 }
 
@@ -129,26 +135,31 @@ impl FromRequest<Shared> for Octets {
 ///
 /// # Errors
 /// 400 `Request decode failed: …`, naming the field, value and limit.
-pub(crate) fn decode_body<T: ApiBody>(octets: &[u8]) -> Result<T, ApiError> {
-    decode_noting(octets).map(|(body, _)| body)
+pub(crate) fn decode_body<T: ApiBody>(bytes: &[u8]) -> Result<T, ApiError> {
+    decode_body_with_unknown(bytes).map(|(body, _)| body)
 }
 
 /// Decodes a body, and also returns the path of an ignored unknown field, if any.
 ///
 /// # Errors
 /// As [`decode_body`].
-pub(crate) fn decode_noting<T: ApiBody>(octets: &[u8]) -> Result<(T, Option<String>), ApiError> {
-    Ok(read_body(document::json::parse_body(octets)?)?)
+pub(crate) fn decode_body_with_unknown<T: ApiBody>(
+    bytes: &[u8],
+) -> Result<(T, Option<String>), ApiError> {
+    Ok(read_body(document::json::parse_body(bytes)?)?)
 }
 
-/// Like [`decode_noting`], for a body that is already parsed.
+/// Like [`decode_body_with_unknown`], for a body that is already parsed.
 pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
     document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
 }
 
 impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
-        Self::bad_request(format!("Request decode failed: {}", problem.in_body()))
+        Self::bad_request(format!(
+            "Request decode failed: {}",
+            problem.to_http_message()
+        ))
     }
 }
 
@@ -162,7 +173,7 @@ pub(super) fn token(headers: &HeaderMap, query: &Query) -> Option<Arc<str>> {
             .then_some(token.trim())
     };
     query
-        .get_filled("token")
+        .get_non_empty("token")
         .or_else(|| header("x-consul-token"))
         .or_else(bearer)
         .filter(|token| !token.is_empty())
@@ -170,14 +181,14 @@ pub(super) fn token(headers: &HeaderMap, query: &Query) -> Option<Arc<str>> {
 }
 
 fn consistency(query: &Query) -> Result<Consistency, ApiError> {
-    let bound = query.get_filled("max_stale");
-    if let Some(text) = bound
-        && !matches!(duration::parse(text), Ok(Span::Forward(_)))
+    let max_stale = query.get_non_empty("max_stale");
+    if let Some(text) = max_stale
+        && !matches!(duration::parse(text), Ok(SignedDuration::NonNegative(_)))
     {
-        let text = format!("Invalid max_stale value {}", cut(text));
+        let text = format!("Invalid max_stale value {}", quote_truncated(text));
         return Err(ApiError::bad_request(text));
     }
-    let stale = query.has("stale") || bound.is_some();
+    let stale = query.has("stale") || max_stale.is_some();
     match (stale, query.has("consistent")) {
         (true, true) => Err(ApiError::bad_request(
             "Cannot specify ?stale with ?consistent, conflicting semantics.",
@@ -189,7 +200,7 @@ fn consistency(query: &Query) -> Result<Consistency, ApiError> {
 }
 
 fn index(query: &Query) -> Result<Option<Index>, ApiError> {
-    let Some(text) = query.get_filled("index") else {
+    let Some(text) = query.get_non_empty("index") else {
         return Ok(None);
     };
     // `u64::from_str` accepts a leading `+`, which is not valid in an index.
@@ -201,12 +212,12 @@ fn index(query: &Query) -> Result<Option<Index>, ApiError> {
 
 /// Parses `?wait=`. A negative duration becomes the shortest possible wait; the API caps long ones.
 fn wait(query: &Query) -> Result<Option<Duration>, ApiError> {
-    let Some(text) = query.get_filled("wait") else {
+    let Some(text) = query.get_non_empty("wait") else {
         return Ok(None);
     };
     match duration::parse(text) {
-        Ok(Span::Forward(wait)) => Ok(Some(wait)),
-        Ok(Span::Backward(_)) => Ok(Some(Duration::from_nanos(1))),
+        Ok(SignedDuration::NonNegative(wait)) => Ok(Some(wait)),
+        Ok(SignedDuration::Negative(_)) => Ok(Some(Duration::from_nanos(1))),
         Err(_) => Err(ApiError::bad_request("Invalid wait time")),
     }
 }
@@ -228,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn index_and_wait_are_read() {
+    async fn parses_index_and_wait() {
         let context = query("index=42&wait=120000ms").await.unwrap();
         assert_eq!(context.index, Some(Index(42)));
         assert_eq!(context.wait, Some(Duration::from_secs(120)));
@@ -240,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bad_index_and_wait_are_refused() {
+    async fn invalid_index_and_wait_are_rejected() {
         for text in ["abc", "-1", "1.5", "%2B1", "18446744073709551616"] {
             assert_eq!(
                 query(&format!("index={text}")).await.unwrap_err(),
@@ -256,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn consistency_follows_the_query_whatever_its_value() {
+    async fn consistency_parameters_count_regardless_of_value() {
         for (text, expected) in [
             ("", Consistency::Default),
             ("stale=false", Consistency::Stale),
@@ -292,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_names_of_datacenters_have_no_path() {
+    async fn invalid_datacenter_name_has_no_path() {
         assert_eq!(
             query("dc=DC1").await.unwrap().datacenter,
             "dc1".parse().ok()

@@ -17,7 +17,7 @@ use super::error::ApiError;
 /// Media type of JSON responses.
 pub(crate) const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 /// The body of a response without rows.
-pub(crate) const NO_ROWS: &[u8] = b"[]";
+pub(crate) const EMPTY_LIST: &[u8] = b"[]";
 
 const INDENT: &[u8] = b"    ";
 /// Number of three-byte groups that are base64-encoded at a time.
@@ -77,16 +77,16 @@ pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<
 pub(crate) fn indent(compact: &[u8]) -> Vec<u8> {
     let mut text = Vec::with_capacity(compact.len() * 2);
     let mut depth = 0_usize;
-    let mut octets = compact.iter().copied().peekable();
-    while let Some(octet) = octets.next() {
-        match octet {
+    let mut bytes = compact.iter().copied().peekable();
+    while let Some(byte) = bytes.next() {
+        match byte {
             b'"' => {
-                text.push(octet);
-                copy_string(&mut octets, &mut text);
+                text.push(byte);
+                copy_string(&mut bytes, &mut text);
             }
             b'{' | b'[' => {
-                text.push(octet);
-                if let Some(end) = octets.next_if(|next| matches!(next, b'}' | b']')) {
+                text.push(byte);
+                if let Some(end) = bytes.next_if(|next| matches!(next, b'}' | b']')) {
                     text.push(end);
                 } else {
                     depth += 1;
@@ -96,26 +96,26 @@ pub(crate) fn indent(compact: &[u8]) -> Vec<u8> {
             b'}' | b']' => {
                 depth = depth.saturating_sub(1);
                 new_line(&mut text, depth);
-                text.push(octet);
+                text.push(byte);
             }
             b',' => {
-                text.push(octet);
+                text.push(byte);
                 new_line(&mut text, depth);
             }
             b':' => text.extend_from_slice(b": "),
-            _ => text.push(octet),
+            _ => text.push(byte),
         }
     }
     text.push(b'\n');
     text
 }
 
-fn copy_string(octets: &mut impl Iterator<Item = u8>, text: &mut Vec<u8>) {
-    while let Some(octet) = octets.next() {
-        text.push(octet);
-        match octet {
+fn copy_string(bytes: &mut impl Iterator<Item = u8>, text: &mut Vec<u8>) {
+    while let Some(byte) = bytes.next() {
+        text.push(byte);
+        match byte {
             b'"' => return,
-            b'\\' => text.extend(octets.next()),
+            b'\\' => text.extend(bytes.next()),
             _ => {}
         }
     }
@@ -139,8 +139,8 @@ impl Formatter for HtmlSafeFormatter {
     ) -> io::Result<()> {
         // Almost no string needs escaping, and the compiler vectorises this scan. 0xe2 is the first
         // byte of U+2028 and U+2029.
-        let is_special = |octet| matches!(octet, b'<' | b'>' | b'&' | 0xe2);
-        if !(fragment.bytes()).fold(false, |found, octet| found | is_special(octet)) {
+        let is_special = |byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2);
+        if !(fragment.bytes()).fold(false, |found, byte| found | is_special(byte)) {
             return writer.write_all(fragment.as_bytes());
         }
         let mut rest = fragment;
@@ -160,11 +160,11 @@ impl Formatter for HtmlSafeFormatter {
     fn write_byte_array<W: ?Sized + io::Write>(
         &mut self,
         writer: &mut W,
-        octets: &[u8],
+        bytes: &[u8],
     ) -> io::Result<()> {
         let mut buffer = [0; 4 * BASE64_GROUPS];
         writer.write_all(b"\"")?;
-        for chunk in octets.chunks(3 * BASE64_GROUPS) {
+        for chunk in bytes.chunks(3 * BASE64_GROUPS) {
             let text = &mut buffer[..4 * chunk.len().div_ceil(3)];
             data_encoding::BASE64.encode_mut(chunk, text);
             writer.write_all(text)?;
@@ -200,7 +200,7 @@ impl Formatter for HtmlSafeFormatter {
             CharEscape::LineFeed => "\\n",
             CharEscape::CarriageReturn => "\\r",
             CharEscape::Tab => "\\t",
-            CharEscape::AsciiControl(octet) => return write!(writer, "\\u{octet:04x}"),
+            CharEscape::AsciiControl(byte) => return write!(writer, "\\u{byte:04x}"),
         };
         writer.write_all(text.as_bytes())
     }
@@ -223,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    fn written(value: &serde_json::Value) -> String {
+    fn encode(value: &serde_json::Value) -> String {
         String::from_utf8(to_vec(value).unwrap()).unwrap()
     }
 
@@ -231,13 +231,13 @@ mod tests {
     fn html_is_escaped_in_values_and_keys() {
         let value = serde_json::json!({"<b>": "a&b\u{2028}\u{2029}\"\\\n\u{1}\u{8}é"});
         assert_eq!(
-            written(&value),
+            encode(&value),
             r#"{"\u003cb\u003e":"a\u0026b\u2028\u2029\"\\\n\u0001\u0008é"}"#
         );
     }
 
     #[test]
-    fn numbers_look_as_in_the_reference() {
+    fn floats_are_formatted_like_consul() {
         for (value, text) in [
             (0.0, "0"),
             (1.5, "1.5"),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn indented_answers_have_four_spaces_and_a_final_newline() {
+    fn indent_uses_four_spaces_and_trailing_newline() {
         let value = serde_json::json!({"a": [], "b": {}, "c": [1, {"d": "x: [,\"]"}]});
         let expected = r#"{
     "a": [],
@@ -274,7 +274,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn escaping_and_indenting_keep_the_value(texts in proptest::collection::vec(".*", 0..5)) {
+        fn escaping_and_indenting_preserve_the_value(texts in proptest::collection::vec(".*", 0..5)) {
             let value = serde_json::json!({"k": texts});
             let compact = to_vec(&value).unwrap();
             let again: serde_json::Value = serde_json::from_slice(&indent(&compact)).unwrap();

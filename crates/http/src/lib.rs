@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald_api::Api;
-use herald_api::turns::Turns;
-use herald_base::activation::Sockets;
-use herald_base::conn_limit::{ClientLimit, Clients};
+use herald_api::encode_limiter::EncodeLimiter;
+use herald_base::activation::InheritedSockets;
+use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
 use herald_base::document::domain;
 use herald_base::document::keys;
 use herald_base::metrics::Metrics;
@@ -27,12 +27,12 @@ use herald_local::events::Events;
 
 use crate::control::Control;
 
-mod absent;
 mod app;
 #[cfg(test)]
 mod arbitrary;
 pub mod control;
 mod endpoints;
+mod unsupported;
 
 mod error;
 mod extract;
@@ -44,9 +44,9 @@ mod routes;
 mod server;
 mod ui;
 
-use self::server::counts::Counts;
-use app::{App, Shared};
-use endpoints::agent::{monitor, refusals};
+use self::server::metrics::HttpMetrics;
+use app::{App, SharedApp};
+use endpoints::agent::{monitor, rejection_log};
 use routes::Routes;
 use server::{body, in_process};
 pub use ui::Config as ConsoleConfig;
@@ -58,7 +58,7 @@ keys! {
         /// Addresses to listen on (`client_addr` or `addresses.http`, with `ports.http`). Port 0
         /// picks a free port; see [`Handle::addresses`].
         listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
-            => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(url).collect()),
+            => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(as_tcp_url).collect()),
         /// Host names that clients may use on a loopback address, in addition to this machine's own
         /// names. Web pages served from these hosts may also send writes.
         allowed_hosts: Vec<String>
@@ -66,49 +66,49 @@ keys! {
         /// Serves the web console at `/ui/`. `ui_config.enabled` is an alias.
         ui: bool => key("ui").shown("EnableUI"),
         /// The console's settings.
-        console: ConsoleConfig => part(),
+        console: ConsoleConfig => nested(),
         /// Maximum size of a request body, in bytes. Larger bodies get 413.
-        body_octets_max: usize = 2 * 1024 * 1024,
+        max_body_bytes: usize = 2 * 1024 * 1024,
         /// Time allowed for a whole request body to arrive. Slower requests get 408.
-        body_deadline: Duration = Duration::from_secs(30),
+        body_timeout: Duration = Duration::from_secs(30),
         /// Maximum bytes buffered for all request bodies together. Further requests get 503.
-        bodies_octets_max: usize = 256 * 1024 * 1024,
+        max_total_body_bytes: usize = 256 * 1024 * 1024,
         /// Maximum bytes of read responses that clients have yet to receive; one address may use
         /// half. Further requests get 503.
         max_response_bytes: usize = 256 * 1024 * 1024,
         /// Maximum size of a request header, at least 8,192 bytes. Larger headers get 431.
-        header_octets_max: usize = 65_536,
+        max_header_bytes: usize = 65_536,
         /// Maximum number of header fields. Requests with more get 431.
-        header_fields_max: usize = 100,
+        max_header_fields: usize = 100,
         /// Time allowed for a whole request header to arrive. Slower requests get 408.
-        header_deadline: Duration = Duration::from_secs(10),
+        header_timeout: Duration = Duration::from_secs(10),
         /// Idle time between requests after which a connection is closed.
-        idle_deadline: Duration = Duration::from_secs(120),
+        idle_timeout: Duration = Duration::from_secs(120),
         /// How long a client may stall reading its response before the connection is closed.
-        write_deadline: Duration = Duration::from_secs(30),
+        write_timeout: Duration = Duration::from_secs(30),
         /// Maximum number of connections. Further connections get 503.
-        connections_max: usize = CONNECTIONS_MAX,
+        max_connections: usize = MAX_CONNECTIONS,
         /// Maximum number of HTTP connections from one client address; further connections get 429.
         /// With 0, only the overall connection limit applies. Default: 200, and 4,096 for a
         /// loopback address.
-        client_connections_max: ClientLimit = ClientLimit { remote: 200, loopback: 4_096 }
+        max_connections_per_client: ClientLimit = ClientLimit { remote: 200, loopback: 4_096 }
             => key_with("limits.http_max_conns_per_client", |field| {
                 let count = field.integer(0..=1_000_000)?;
-                Some(ClientLimit::uniform(if count == 0 { CONNECTIONS_MAX } else { count }))
+                Some(ClientLimit::uniform(if count == 0 { MAX_CONNECTIONS } else { count }))
             }).reloads().shown_as("HTTPMaxConnsPerClient", |limit| limit.remote.into()),
         /// Any duration above zero enables metrics in Prometheus format. The agent retains metrics
         /// for as long as it runs, regardless of this value.
         prometheus_retention: Duration = Duration::from_secs(24 * 3_600)
             => key("telemetry.prometheus_retention_time")
-                .shown_as("Telemetry.PrometheusRetentionTime", time),
+                .shown_as("Telemetry.PrometheusRetentionTime", as_go_duration),
         /// Grace period for requests in flight when the agent stops.
-        drain: Duration = Duration::from_secs(1),
+        drain_timeout: Duration = Duration::from_secs(1),
         /// Inherited sockets, used instead of binding where one matches a listen address.
-        sockets: Sockets,
+        sockets: InheritedSockets,
     }
 }
 
-const CONNECTIONS_MAX: usize = 8_192;
+const MAX_CONNECTIONS: usize = 8_192;
 
 /// The components that the HTTP handlers call.
 #[derive(Clone)]
@@ -144,7 +144,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
-    clients: Arc<Clients>,
+    clients: Arc<ConnectionLimiter>,
     client: HttpClient,
 }
 
@@ -161,7 +161,7 @@ impl Handle {
     }
 
     /// Sets the connection limit per client address. Open connections are not affected.
-    pub fn set_client_connections_max(&self, limit: ClientLimit) {
+    pub fn set_max_connections_per_client(&self, limit: ClientLimit) {
         self.clients.set_limit(limit);
     }
 }
@@ -176,7 +176,7 @@ pub async fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Handle, StartError> {
-    let counts = Counts::new(metrics);
+    let http_metrics = HttpMetrics::new(metrics);
     let listeners = server::listen(&config.listen, &config.sockets).await?;
     let addresses = listeners.iter().map(|(address, _)| *address).collect();
     let app = Arc::new(App {
@@ -186,31 +186,34 @@ pub async fn start(
         explainer: dependencies.explainer,
         membership: dependencies.membership,
         events: dependencies.events,
-        counts: counts.clone(),
+        http_metrics: http_metrics.clone(),
         metrics: metrics.clone(),
         prometheus_retention: config.prometheus_retention,
-        bounds: body::Bounds {
-            octets_max: config.body_octets_max,
-            deadline: config.body_deadline,
+        body_limits: body::BodyLimits {
+            max_bytes: config.max_body_bytes,
+            timeout: config.body_timeout,
         },
-        bodies: body::Budget::new(config.bodies_octets_max),
+        body_budget: body::BodyBudget::new(config.max_total_body_bytes),
         // The log monitor enforces the overall subscriber limit itself.
-        listeners: Clients::new(usize::MAX, Arc::new(monitor::OF_ADDRESS_MAX.into())),
-        turns: Turns::default(),
-        refusals: refusals::Refusals::new(),
+        log_subscribers: ConnectionLimiter::new(
+            usize::MAX,
+            Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into()),
+        ),
+        encode_limiter: EncodeLimiter::default(),
+        rejection_log: rejection_log::RejectionLog::new(),
         stopping: tasks.stopping(),
     });
-    let router =
-        ui::routes(Routes::default(), config.ui, &config.console).finish(endpoints::GROUPS, app);
-    let clients = Clients::new(config.connections_max, Arc::default());
-    clients.set_limit(config.client_connections_max);
+    let router = ui::routes(Routes::default(), config.ui, &config.console)
+        .into_router(endpoints::GROUPS, app);
+    let clients = ConnectionLimiter::new(config.max_connections, Arc::default());
+    clients.set_limit(config.max_connections_per_client);
     let client = in_process::serve(router.clone(), tasks);
     server::serve(
         config,
         Arc::clone(&clients),
         listeners,
         router,
-        counts,
+        http_metrics,
         tasks,
     );
     Ok(Handle {

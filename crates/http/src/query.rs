@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::error::ApiError;
-pub(crate) use herald_base::document::{cut, shown};
+pub(crate) use herald_base::document::{escape_truncated, quote_truncated};
 
 /// Query parameters in request order. Names are case-sensitive. The first occurrence wins, unless
 /// the parameter is repeatable.
@@ -27,19 +27,19 @@ impl Query {
 
     /// Returns the first value of `name`, which is empty for a parameter without `=`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.all(name).next()
+        self.get_all(name).next()
     }
 
     /// Returns the first value of `name`, unless it is empty.
-    pub(crate) fn get_filled(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get_non_empty(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
 
     /// Returns all values of a repeatable parameter.
-    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0
             .iter()
-            .filter(move |(have, _)| have == name)
+            .filter(move |(key, _)| key == name)
             .map(|(_, value)| value.as_str())
     }
 
@@ -56,9 +56,9 @@ impl Query {
         let text = self.get(name).unwrap_or("0");
         let number = text.parse().ok().filter(|_| !text.starts_with('+'));
         number.ok_or_else(|| {
-            let (text, most) = (cut(text), u64::MAX);
+            let (text, max) = (quote_truncated(text), u64::MAX);
             ApiError::bad_request(format!(
-                "Invalid {name} {text}: expected a number from 0 to {most}"
+                "Invalid {name} {text}: expected a number from 0 to {max}"
             ))
         })
     }
@@ -68,7 +68,7 @@ impl Query {
     ///
     /// # Errors
     /// 400 `Invalid value for ?name`: any other value.
-    pub(crate) fn switch(&self, name: &str) -> Result<bool, ApiError> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             None => Ok(false),
             Some("") => Ok(true),
@@ -101,27 +101,28 @@ fn decode_form(text: &str) -> Result<String, ApiError> {
 /// # Errors
 /// 400: `%` is not followed by two hex digits, or the result is not UTF-8.
 pub(crate) fn decode_percent(text: &str) -> Result<String, ApiError> {
-    let mut octets = Vec::with_capacity(text.len());
+    let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
-    while let Some((&octet, after)) = rest.split_first() {
-        if octet == b'%' {
+    while let Some((&byte, after)) = rest.split_first() {
+        if byte == b'%' {
             let (escaped, after) = split_escape(after).ok_or_else(|| {
-                ApiError::bad_request(format!("invalid URL escape in {}", cut(text)))
+                ApiError::bad_request(format!("invalid URL escape in {}", quote_truncated(text)))
             })?;
-            octets.push(escaped);
+            bytes.push(escaped);
             rest = after;
         } else {
-            octets.push(octet);
+            bytes.push(byte);
             rest = after;
         }
     }
-    String::from_utf8(octets)
-        .map_err(|_| ApiError::bad_request(format!("URL part {} is not UTF-8", cut(text))))
+    String::from_utf8(bytes).map_err(|_| {
+        ApiError::bad_request(format!("URL part {} is not UTF-8", quote_truncated(text)))
+    })
 }
 
-fn split_escape(octets: &[u8]) -> Option<(u8, &[u8])> {
-    let (digits, rest) = octets.split_at_checked(2)?;
-    let digit = |octet: u8| char::from(octet).to_digit(16);
+fn split_escape(bytes: &[u8]) -> Option<(u8, &[u8])> {
+    let (digits, rest) = bytes.split_at_checked(2)?;
+    let digit = |byte: u8| char::from(byte).to_digit(16);
     let value = digit(*digits.first()?)? * 16 + digit(*digits.get(1)?)?;
     Some((u8::try_from(value).ok()?, rest))
 }
@@ -133,16 +134,16 @@ mod tests {
     #[test]
     fn parameters_are_decoded_and_kept_in_order() {
         let query = Query::parse("tag=a&stale=&tag=b+c%26&pretty&&x=%C3%A9").unwrap();
-        assert_eq!(query.all("tag").collect::<Vec<_>>(), ["a", "b c&"]);
+        assert_eq!(query.get_all("tag").collect::<Vec<_>>(), ["a", "b c&"]);
         assert_eq!(query.get("stale"), Some(""));
-        assert_eq!(query.get_filled("stale"), None);
+        assert_eq!(query.get_non_empty("stale"), None);
         assert!(query.has("pretty"));
         assert_eq!(query.get("x"), Some("é"));
         assert_eq!(query.get("absent"), None);
     }
 
     #[test]
-    fn broken_escapes_are_refused() {
+    fn malformed_escapes_are_rejected() {
         for text in ["a=%", "a=%4", "a=%zz", "%ff=1"] {
             assert_eq!(
                 Query::parse(text).unwrap_err().status().as_u16(),
@@ -153,8 +154,8 @@ mod tests {
     }
 
     #[test]
-    fn switches_take_the_usual_spellings() {
-        let switch = |text| Query::parse(text).unwrap().switch("passing").ok();
+    fn flag_accepts_usual_spellings() {
+        let switch = |text| Query::parse(text).unwrap().flag("passing").ok();
         assert_eq!(switch(""), Some(false));
         assert_eq!(switch("passing"), Some(true));
         assert_eq!(switch("passing=1"), Some(true));

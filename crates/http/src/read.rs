@@ -10,38 +10,38 @@ use axum::response::Response;
 use herald_api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
 };
-use herald_api::{Answer, HealthFilter, Lookup, Read, ReadMeta, RowIter};
+use herald_api::{HealthFilter, Lookup, Read, ReadMeta, ReadResponse, RowIter};
 use herald_base::metrics::GaugeGuard;
 use herald_types::{CachePolicy, Consistency, Index, RequestContext};
 
-use super::app::Shared;
+use super::app::SharedApp;
 use super::error::ApiError;
-use super::extract::{Tail, Token};
+use super::extract::{PathTail, Token};
 use super::json::{self, Json};
 use super::query::Query;
 use super::reply;
 use crate::extract::Context;
 
 /// The `?near=` value that means this agent's own node.
-const OWN_NODE: &str = "_agent";
+const LOCAL_NODE: &str = "_agent";
 
 /// Extractor for a GET request that reads the replicated state.
 pub(crate) struct Get {
-    pub(crate) app: Shared,
+    pub(crate) app: SharedApp,
     pub(crate) context: RequestContext,
     pub(crate) query: Query,
     pub(crate) tail: String,
     cache_control: Option<HeaderValue>,
 }
 
-impl FromRequestParts<Shared> for Get {
+impl FromRequestParts<SharedApp> for Get {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, app: &SharedApp) -> Result<Self, ApiError> {
         Ok(Self {
             context: Context::from_request_parts(parts, app).await?.0,
             query: Query::from_request_parts(parts, app).await?,
-            tail: Tail::from_request_parts(parts, app).await?.0,
+            tail: PathTail::from_request_parts(parts, app).await?.0,
             app: app.clone(),
             cache_control: parts.headers.get(CACHE_CONTROL).cloned(),
         })
@@ -73,7 +73,7 @@ impl Get {
 
     /// Returns the consistency level to report in the response. As in Consul, `?cached` does not
     /// change it.
-    pub(crate) fn named_consistency(&self) -> Consistency {
+    pub(crate) fn reported_consistency(&self) -> Consistency {
         match self.context.cache {
             Some(_) if !self.query.has("stale") => Consistency::Default,
             _ => self.context.consistency,
@@ -81,7 +81,7 @@ impl Get {
     }
 
     /// Returns the path after the route's prefix, or a `Missing {what}` error if it is empty.
-    pub(crate) fn tail(&self, what: &str) -> Result<&str, ApiError> {
+    pub(crate) fn required_tail(&self, what: &str) -> Result<&str, ApiError> {
         if self.tail.is_empty() {
             return Err(ApiError::bad_request(format!("Missing {what}")));
         }
@@ -89,7 +89,7 @@ impl Get {
     }
 
     /// Builds a request for the whole datacenter.
-    pub(crate) fn datacenter(&self) -> Result<DatacenterRequest<'_>, ApiError> {
+    pub(crate) fn datacenter_request(&self) -> Result<DatacenterRequest<'_>, ApiError> {
         let all = self.selectors()?;
         Ok(DatacenterRequest {
             node_meta: all.node_meta,
@@ -100,28 +100,28 @@ impl Get {
     }
 
     /// Builds a request for the node named in the path.
-    pub(crate) fn node(&self) -> Result<NodeRequest<'_>, ApiError> {
+    pub(crate) fn node_request(&self) -> Result<NodeRequest<'_>, ApiError> {
         Ok(NodeRequest {
             options: self.selectors()?.options,
-            node: self.tail("node name")?.into(),
+            node: self.required_tail("node name")?.into(),
             ..NodeRequest::default()
         })
     }
 
     /// Builds a request for the service named in the path.
-    pub(crate) fn service(&self) -> Result<ServiceRequest<'_>, ApiError> {
+    pub(crate) fn service_request(&self) -> Result<ServiceRequest<'_>, ApiError> {
         Ok(ServiceRequest {
-            service_name: self.tail("service name")?.into(),
+            service_name: self.required_tail("service name")?.into(),
             ..self.selectors()?
         })
     }
 
     /// Executes a read and responds with its rows as JSON.
-    pub(crate) fn answer<'a, M: Read>(
+    pub(crate) fn serve<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
     ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
-        self.answer_with::<M>(request, |mut rows| {
+        self.serve_with::<M>(request, |mut rows| {
             if M::LIST {
                 json::list(rows)
             } else {
@@ -131,7 +131,7 @@ impl Get {
     }
 
     /// Executes a read and responds with the JSON that `encoder` produces from its rows.
-    pub(crate) fn answer_with<'a, M: Read>(
+    pub(crate) fn serve_with<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
         encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
@@ -147,47 +147,50 @@ impl Get {
     pub(crate) fn read<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
-    ) -> impl Future<Output = Result<Answer<M>, ApiError>> + use<'a, M> {
+    ) -> impl Future<Output = Result<ReadResponse<M>, ApiError>> + use<'a, M> {
         let (app, context) = (&self.app, &self.context);
         let read = app.api.read::<M>(context, request);
         async move {
-            let waits = context.index.is_some_and(|index| index > Index::ZERO);
-            let _blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
-            let Some(answer) = app.stopping.run_until_cancelled(read).await else {
+            let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+            let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
+            let Some(result) = app.stopping.run_until_cancelled(read).await else {
                 return Err(ApiError::internal("agent is stopping")
-                    .retry()
-                    .close()
-                    .indexed());
+                    .with_retry_after()
+                    .with_connection_close()
+                    .with_index_headers());
             };
-            let mut answer = answer.map_err(ApiError::of_read)?;
-            answer.translates = app.api.translates() && app.api.is_foreign(context);
-            Ok(answer)
+            let mut result = result.map_err(ApiError::from_read)?;
+            result.translate_addresses =
+                app.api.translates_wan_addresses() && app.api.is_remote(context);
+            Ok(result)
         }
     }
 
     /// Encodes the rows with `encoder` and adds the read headers to the response.
     pub(crate) async fn respond<M: Read>(
         &self,
-        answer: Answer<M>,
+        result: ReadResponse<M>,
         encoder: impl FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
     ) -> Result<Response, ApiError> {
-        let meta = answer.meta;
-        let response = answer.encode(&self.app.turns, encoder).await;
-        Ok(self.marked(response.map_err(ApiError::of_read)??, meta))
+        let meta = result.meta;
+        let response = result.encode(&self.app.encode_limiter, encoder).await;
+        Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))
     }
 
     /// Adds the index, consistency, address translation and cache headers to `response`.
-    pub(crate) fn marked(&self, mut response: Response, meta: ReadMeta) -> Response {
-        reply::mark(response.headers_mut(), meta, self.named_consistency());
-        if self.app.api.translates() {
-            reply::mark_translating(response.headers_mut());
+    pub(crate) fn with_read_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
+        reply::set_read_headers(response.headers_mut(), meta, self.reported_consistency());
+        if self.app.api.translates_wan_addresses() {
+            reply::set_translate_header(response.headers_mut());
         }
         if self.context.cache.is_some() {
             // A server's own state acts as a cache that always hits.
             let api = &self.app.api;
-            let is_own_state = api.known_servers().is_none() && !api.is_foreign(&self.context);
-            let age = meta.cache_age.or(is_own_state.then_some(meta.last_contact));
-            reply::mark_cached(response.headers_mut(), age);
+            let is_local_state = api.known_servers().is_none() && !api.is_remote(&self.context);
+            let age = meta
+                .cache_age
+                .or(is_local_state.then_some(meta.last_contact));
+            reply::set_cache_headers(response.headers_mut(), age);
         }
         response
     }
@@ -199,7 +202,7 @@ impl Get {
             .datacenter
             .as_ref()
             .unwrap_or(self.app.api.datacenter());
-        selectors(
+        parse_selectors(
             &self.query,
             self.app.local.node_name().as_str(),
             datacenter.as_str(),
@@ -208,15 +211,15 @@ impl Get {
 }
 
 /// Serves a lookup on a server of the local datacenter. The response has no index.
-pub(crate) async fn look_up<M: Lookup>(
-    State(app): State<Shared>,
+pub(crate) async fn lookup_local<M: Lookup>(
+    State(app): State<SharedApp>,
     Token(token): Token,
 ) -> Result<Json<M::Reply>, ApiError> {
     let context = RequestContext {
         token,
         ..RequestContext::default()
     };
-    Ok(Json(app.api.look_up::<M>(&context).await?))
+    Ok(Json(app.api.lookup::<M>(&context).await?))
 }
 
 /// Parses a `Cache-Control` header, ignoring unknown directives. Returns `None` if an age is not a
@@ -239,21 +242,21 @@ fn cache_policy(header: &str) -> Option<CachePolicy> {
 }
 
 /// Parses `tag`, `node-meta`, `passing`, `filter` and `near`.
-fn selectors<'a>(
+fn parse_selectors<'a>(
     query: &'a Query,
-    own_node: &'a str,
+    local_node: &'a str,
     datacenter: &'a str,
 ) -> Result<ServiceRequest<'a>, ApiError> {
     let tags: Vec<_> = query
-        .all("tag")
+        .get_all("tag")
         .filter(|tag| !tag.is_empty())
         .map(Into::into)
         .collect();
     let pairs = query
-        .all("node-meta")
+        .get_all("node-meta")
         .map(|text| text.split_once(':').unwrap_or((text, "")));
     let near = query.get("near").unwrap_or_default();
-    let passing = query.switch("passing")?;
+    let passing = query.flag("passing")?;
     let health = if passing {
         HealthFilter::Passing
     } else {
@@ -267,12 +270,12 @@ fn selectors<'a>(
             .collect())),
         source: QuerySource {
             datacenter: datacenter.into(),
-            node: if near == OWN_NODE { own_node } else { near }.into(),
+            node: if near == LOCAL_NODE { local_node } else { near }.into(),
             ..QuerySource::default()
         },
         health_filter: health as i64,
         // Only `?passing` excludes instances on nodes marked unreachable.
-        doubted: !passing,
+        include_unreachable: !passing,
         options: QueryOptions {
             filter: query.get("filter").unwrap_or_default().into(),
             ..QueryOptions::default()
@@ -287,11 +290,11 @@ mod tests {
     use herald_api::methods::catalog::ServiceNodes;
 
     fn request(text: &str) -> Result<ServiceRequest<'static>, ApiError> {
-        selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
+        parse_selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
     }
 
     #[test]
-    fn repeated_conditions_are_kept() {
+    fn repeated_selectors_are_all_kept() {
         let request = request("tag=a&tag=b&node-meta=rack:1:2&node-meta=ssd&near=x").unwrap();
         assert_eq!(request.service_tags.unwrap(), ["a", "b"]);
         let pairs = [("rack", "1:2"), ("ssd", "")].map(|(key, value)| (key.into(), value.into()));
@@ -299,13 +302,13 @@ mod tests {
     }
 
     #[test]
-    fn near_may_name_the_own_node() {
+    fn near_agent_means_local_node() {
         assert_eq!(request("near=x").unwrap().source.node, "x");
         assert_eq!(request("near=_agent").unwrap().source.node, "own");
     }
 
     #[test]
-    fn a_filter_is_carried_out_or_refused() {
+    fn filter_is_passed_on_or_rejected() {
         let validate = |text| {
             ServiceNodes::new(&ServiceRequest {
                 service_name: "web".into(),
@@ -317,13 +320,13 @@ mod tests {
             request("filter=Node%20==%20a").unwrap().options.filter,
             "Node == a"
         );
-        let error = ApiError::of_read(validate("filter=%20").unwrap_err());
+        let error = ApiError::from_read(validate("filter=%20").unwrap_err());
         assert_eq!(error.status().as_u16(), 400);
     }
 
     #[test]
-    fn passing_is_a_switch() {
-        let health = |text| HealthFilter::numbered(request(text).unwrap().health_filter);
+    fn passing_is_a_boolean_flag() {
+        let health = |text| HealthFilter::from_wire(request(text).unwrap().health_filter);
         assert_eq!(health("passing"), HealthFilter::Passing);
         assert_eq!(health("passing=0"), HealthFilter::All);
         assert_eq!(

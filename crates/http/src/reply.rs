@@ -17,12 +17,12 @@ const CACHE: HeaderName = HeaderName::from_static("x-cache");
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
 /// Adds the header that says rows from remote datacenters carry WAN addresses.
-pub(crate) fn mark_translating(headers: &mut HeaderMap) {
+pub(crate) fn set_translate_header(headers: &mut HeaderMap) {
     headers.insert(TRANSLATE, HeaderValue::from_static("true"));
 }
 
 /// Adds the cache headers for `?cached`: a hit with its `age`, or a miss if that is `None`.
-pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Option<Duration>) {
+pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) {
     headers.insert(
         CACHE,
         HeaderValue::from_static(age.map_or("MISS", |_| "HIT")),
@@ -37,13 +37,16 @@ pub(crate) fn without_consistency(mut response: Response) -> Response {
 }
 
 /// Adds the headers of a successful read: index, freshness and consistency.
-pub(crate) fn mark(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
-    put(headers, meta.index, meta.known_leader, meta.last_contact);
-    headers.insert(CONSISTENCY, HeaderValue::from_static(level(consistency)));
+pub(crate) fn set_read_headers(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
+    set_index_and_freshness(headers, meta.index, meta.known_leader, meta.last_contact);
+    headers.insert(
+        CONSISTENCY,
+        HeaderValue::from_static(consistency_name(consistency)),
+    );
 }
 
 /// Returns the name of a consistency level as it appears in responses.
-pub(crate) fn level(consistency: Consistency) -> &'static str {
+pub(crate) fn consistency_name(consistency: Consistency) -> &'static str {
     match consistency {
         Consistency::Default => "leader",
         Consistency::Consistent => "consistent",
@@ -52,12 +55,16 @@ pub(crate) fn level(consistency: Consistency) -> &'static str {
 }
 
 /// Adds only the index header, for responses served from this agent's own memory.
-pub(crate) fn mark_index(headers: &mut HeaderMap, index: Index) {
+pub(crate) fn set_index_header(headers: &mut HeaderMap, index: Index) {
     headers.insert(INDEX, HeaderValue::from(index.0));
 }
 
 /// Adds the known-leader and last-contact headers, without an index.
-pub(crate) fn mark_freshness(headers: &mut HeaderMap, known_leader: bool, last_contact: Duration) {
+pub(crate) fn set_freshness_headers(
+    headers: &mut HeaderMap,
+    known_leader: bool,
+    last_contact: Duration,
+) {
     let known = HeaderValue::from_static(if known_leader { "true" } else { "false" });
     let contact = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
     headers.insert(KNOWN_LEADER, known);
@@ -65,11 +72,16 @@ pub(crate) fn mark_freshness(headers: &mut HeaderMap, known_leader: bool, last_c
 }
 
 /// Adds the headers of a failed read.
-pub(crate) fn mark_failed_read(headers: &mut HeaderMap) {
-    put(headers, Index(1), false, Duration::ZERO);
+pub(crate) fn set_failed_read_headers(headers: &mut HeaderMap) {
+    set_index_and_freshness(headers, Index(1), false, Duration::ZERO);
 }
 
-fn put(headers: &mut HeaderMap, index: Index, known_leader: bool, last_contact: Duration) {
-    mark_index(headers, index);
-    mark_freshness(headers, known_leader, last_contact);
+fn set_index_and_freshness(
+    headers: &mut HeaderMap,
+    index: Index,
+    known_leader: bool,
+    last_contact: Duration,
+) {
+    set_index_header(headers, index);
+    set_freshness_headers(headers, known_leader, last_contact);
 }

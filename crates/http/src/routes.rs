@@ -20,33 +20,33 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http_body_util::BodyExt;
 
-use herald_api::{Resource, Right};
+use herald_api::{Permission, Resource};
 use herald_types::RequestContext;
 
-use super::Shared;
-use super::absent;
+use super::SharedApp;
 use super::error::ApiError;
-use super::extract::{Tail, token};
+use super::extract::{PathTail, token};
 use super::json;
 use super::query::Query;
+use super::unsupported;
 use crate::server::body;
 
 const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 /// Reports the default ACL policy. Without ACLs, everything is allowed.
 const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
-const READ: &str = "OPTIONS,GET";
-const WRITE: &str = "OPTIONS,PUT";
+const READ_METHODS: &str = "OPTIONS,GET";
+const WRITE_METHODS: &str = "OPTIONS,PUT";
 /// Larger bodies are indented and compressed on a blocking thread.
-const QUICK_OCTETS_MAX: usize = 64 * 1024;
+const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// A function that adds a group's routes, and the resource that callers need permission on.
-pub(crate) type Group = (fn(Routes) -> Routes, Option<Resource>);
+pub(crate) type RouteGroup = (fn(Routes) -> Routes, Option<Resource>);
 
 /// A router builder to which each endpoint group adds its routes.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    router: Router<Shared>,
+    router: Router<SharedApp>,
     /// Each path with its methods, for generating the API reference.
     #[cfg(test)]
     pub(super) listed: Vec<(String, &'static str)>,
@@ -56,57 +56,57 @@ impl Routes {
     /// Routes GET and HEAD for exactly `path`.
     pub(crate) fn read<H, T>(self, path: &str, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedApp>,
         T: 'static,
     {
-        self.add(path, get(handler), READ)
+        self.add(path, get(handler), READ_METHODS)
     }
 
     /// Routes GET and HEAD for every path under `prefix`, which ends in a slash. The remainder,
-    /// possibly empty, is the [`Tail`].
-    pub(crate) fn read_below<H, T>(self, prefix: &str, handler: H) -> Self
+    /// possibly empty, is the [`PathTail`].
+    pub(crate) fn read_prefix<H, T>(self, prefix: &str, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedApp>,
         T: 'static,
     {
-        self.methods_below(prefix, get(handler), READ)
+        self.methods_prefix(prefix, get(handler), READ_METHODS)
     }
 
     /// Routes PUT for exactly `path`.
     pub(crate) fn write<H, T>(self, path: &'static str, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedApp>,
         T: 'static,
     {
-        self.add(path, put(handler), WRITE)
+        self.add(path, put(handler), WRITE_METHODS)
     }
 
     /// Routes PUT for every path under `prefix`, which ends in a slash. The remainder is the
-    /// [`Tail`].
-    pub(crate) fn write_below<H, T>(self, prefix: &'static str, handler: H) -> Self
+    /// [`PathTail`].
+    pub(crate) fn write_prefix<H, T>(self, prefix: &'static str, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedApp>,
         T: 'static,
     {
-        self.methods_below(prefix, put(handler), WRITE)
+        self.methods_prefix(prefix, put(handler), WRITE_METHODS)
     }
 
     /// Routes several methods for exactly `path`. `allow` is the value of the `Allow` header.
     pub(crate) fn methods(
         self,
         path: &'static str,
-        methods: MethodRouter<Shared, Infallible>,
+        methods: MethodRouter<SharedApp, Infallible>,
         allow: &'static str,
     ) -> Self {
         self.add(path, methods, allow)
     }
 
     /// Routes several methods for every path under `prefix`, which ends in a slash. The remainder
-    /// is the [`Tail`].
-    pub(crate) fn methods_below(
+    /// is the [`PathTail`].
+    pub(crate) fn methods_prefix(
         self,
         prefix: &str,
-        methods: MethodRouter<Shared, Infallible>,
+        methods: MethodRouter<SharedApp, Infallible>,
         allow: &'static str,
     ) -> Self {
         // A wildcard does not match an empty tail, so the bare prefix needs its own route.
@@ -115,28 +115,28 @@ impl Routes {
     }
 
     /// Builds the router from these routes and those of `groups`.
-    pub(crate) fn finish(self, groups: &[Group], app: Shared) -> Router {
+    pub(crate) fn into_router(self, groups: &[RouteGroup], app: SharedApp) -> Router {
         let wrap = |routes: Self, guard| {
             routes
                 .router
-                .route_layer(from_fn_with_state((app.clone(), guard), around))
+                .route_layer(from_fn_with_state((app.clone(), guard), common_middleware))
         };
         let groups = groups
             .iter()
             .map(|(add, guard)| wrap(add(Self::default()), *guard));
         groups
             .fold(wrap(self, None), Router::merge)
-            .fallback(absent::answer)
+            .fallback(unsupported::fallback)
             .with_state(app)
     }
 
     fn add(
         mut self,
         path: &str,
-        methods: MethodRouter<Shared, Infallible>,
+        methods: MethodRouter<SharedApp, Infallible>,
         allow: &'static str,
     ) -> Self {
-        let absent = absent::reason(path);
+        let absent = unsupported::reason(path);
         debug_assert!(absent.is_none(), "{path} is listed as unsupported");
         let methods = methods
             .options(async move || [(ALLOW, allow)])
@@ -159,8 +159,8 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
 
 /// Middleware for every route. Checks the body size, namespace and permissions before the handler
 /// runs, then indents and compresses the response and adds the common headers.
-async fn around(
-    State((app, guard)): State<(Shared, Option<Resource>)>,
+async fn common_middleware(
+    State((app, guard)): State<(SharedApp, Option<Resource>)>,
     tail: Result<RawPathParams, RawPathParamsRejection>,
     mut request: Request,
     next: Next,
@@ -171,24 +171,27 @@ async fn around(
             "path is not UTF-8 once it is decoded",
         )),
     };
-    let zip = accepts_gzip(request.headers());
+    let compress = accepts_gzip(request.headers());
     let mut pretty = app.control.description().development;
-    let checked =
-        body::validate_length(request.headers(), app.bounds_of(request.uri()), &app.counts)
-            .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
-            .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
-            .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
-            .and_then(|query| Ok((query, tail?.to_owned())));
+    let checked = body::validate_length(
+        request.headers(),
+        app.body_limits_for(request.uri()),
+        &app.http_metrics,
+    )
+    .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
+    .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
+    .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
+    .and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
             pretty |= query.has("pretty");
             request.extensions_mut().insert(query);
-            request.extensions_mut().insert(Tail(tail));
+            request.extensions_mut().insert(PathTail(tail));
             next.run(request).await
         }
         Err(error) => error.into_response(),
     };
-    let mut response = reshape(response, pretty, zip).await;
+    let mut response = indent_and_compress(response, pretty, compress).await;
     let headers = response.headers_mut();
     headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
@@ -199,7 +202,7 @@ async fn around(
 /// Requires read permission on all of `guard` for safe methods such as GET, and write permission
 /// for others.
 fn authorize(
-    app: &Shared,
+    app: &SharedApp,
     guard: Option<Resource>,
     request: &Request,
     query: &Query,
@@ -209,11 +212,11 @@ fn authorize(
             token: token(request.headers(), query),
             ..RequestContext::default()
         };
-        let right = Right {
+        let permission = Permission {
             writes: !request.method().is_safe(),
             ..resource.read("")
         };
-        app.api.authorize(&context, &[right])?;
+        app.api.authorize(&context, &[permission])?;
     }
     Ok(())
 }
@@ -221,9 +224,14 @@ fn authorize(
 /// Rejects any namespace but the default one, the namespace header with any value, and any
 /// partition.
 fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_given = |key: &&&str| query.get_filled(key).is_some();
-    let names_other = |key: &&str| query.get_filled(key).is_some_and(|name| name != "default");
-    let (wrong, what) = if let Some(key) = ["ns", "namespace"].iter().find(|key| names_other(key)) {
+    let is_given = |key: &&&str| query.get_non_empty(key).is_some();
+    let names_other = |key: &&str| {
+        query
+            .get_non_empty(key)
+            .is_some_and(|name| name != "default")
+    };
+    let (source, what) = if let Some(key) = ["ns", "namespace"].iter().find(|key| names_other(key))
+    {
         (format!("query parameter: \"{key}\""), "Namespaces")
     } else if headers.contains_key(NAMESPACE) {
         ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
@@ -233,63 +241,63 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError
         return Ok(());
     };
     Err(ApiError::bad_request(format!(
-        "Bad request: Invalid {wrong} - {what} are a Consul Enterprise feature"
+        "Bad request: Invalid {source} - {what} are a Consul Enterprise feature"
     )))
 }
 
 /// Indents a JSON response and compresses it, as requested.
-async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
+async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -> Response {
     let is_json = response.headers().get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE);
     let pretty = pretty && is_json;
-    let zip = zip && !response.headers().contains_key(CONTENT_ENCODING);
+    let compress = compress && !response.headers().contains_key(CONTENT_ENCODING);
     let (mut parts, body) = response.into_parts();
-    let whole = axum::body::HttpBody::size_hint(&body).exact();
+    let length = axum::body::HttpBody::size_hint(&body).exact();
     // Streams have no known length and pass through unchanged, as do empty bodies.
-    if !(pretty || zip) || whole.is_none_or(|octets| octets == 0) {
+    if !(pretty || compress) || length.is_none_or(|bytes| bytes == 0) {
         return Response::from_parts(parts, body);
     }
     let Ok(collected) = body.collect().await else {
         return ApiError::internal("response body ended early").into_response();
     };
-    let octets = collected.to_bytes();
+    let bytes = collected.to_bytes();
     let work = move || {
-        let octets = if pretty {
-            json::indent(&octets).into()
+        let bytes = if pretty {
+            json::indent(&bytes).into()
         } else {
-            octets
+            bytes
         };
-        if zip {
-            gzip(&octets, Compression::fast())
+        if compress {
+            gzip(&bytes, Compression::fast())
         } else {
-            octets
+            bytes
         }
     };
-    let quick = whole.is_some_and(|octets| octets <= QUICK_OCTETS_MAX as u64);
-    let octets = if quick {
+    let inline = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
+    let bytes = if inline {
         work()
     } else {
         match tokio::task::spawn_blocking(work).await {
-            Ok(octets) => octets,
+            Ok(bytes) => bytes,
             Err(_) => {
                 return ApiError::internal("agent is stopping")
-                    .retry()
+                    .with_retry_after()
                     .into_response();
             }
         }
     };
     parts.headers.remove(CONTENT_LENGTH);
-    if zip {
+    if compress {
         let encoding = HeaderValue::from_static("gzip");
         parts.headers.insert(CONTENT_ENCODING, encoding);
     }
-    Response::from_parts(parts, Body::from(octets))
+    Response::from_parts(parts, Body::from(bytes))
 }
 
 /// Compresses bytes in memory.
-pub(super) fn gzip(octets: &[u8], level: Compression) -> Bytes {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(octets.len() / 4), level);
+pub(super) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
+    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), level);
     encoder
-        .write_all(octets)
+        .write_all(bytes)
         .and_then(|()| encoder.finish())
         .expect("compressing into memory does not fail")
         .into()
@@ -308,11 +316,11 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
             let named = parts
                 .next()
                 .is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
-            let refused = parts.any(|part| {
+            let rejected = parts.any(|part| {
                 let weight = part.strip_prefix("q=").or_else(|| part.strip_prefix("Q="));
                 weight.is_some_and(|weight| weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0))
             });
-            named && !refused
+            named && !rejected
         })
 }
 
@@ -321,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_is_sent_only_where_it_is_accepted() {
+    fn gzip_is_used_only_when_accepted() {
         let accepts = |value: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(value));

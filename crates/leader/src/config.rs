@@ -9,7 +9,7 @@ use herald_types::{Datacenter, Node};
 
 /// Settings of the node reconciler.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct ReconcilerConfig {
     /// This agent's node, which is created if it is missing.
     pub node: Node,
     /// The local datacenter. Members of other datacenters get no node.
@@ -22,7 +22,7 @@ pub struct Config {
 
 /// The local server's identity and cluster settings.
 #[derive(Clone, Debug)]
-pub struct OwnServer {
+pub struct LocalServer {
     /// The server ID.
     pub id: ServerId,
     /// The server's name and RPC address.
@@ -32,9 +32,9 @@ pub struct OwnServer {
     /// Whether to bootstrap a single-server cluster if this server is in none.
     pub bootstrap: bool,
     /// Number of servers to wait for before bootstrapping with them. 0 disables this.
-    pub expect: u32,
+    pub bootstrap_expect: u32,
     /// Whether join addresses are configured, so that a cluster may exist that it has not seen yet.
-    pub joins: bool,
+    pub has_join_addresses: bool,
     /// The rules for managing voters while this server leads.
     pub autopilot: Autopilot,
 }
@@ -44,23 +44,23 @@ keys! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Autopilot {
         /// How long a new server must keep up with the log before it becomes a voter.
-        stabilization: Duration = Duration::from_secs(10)
+        stabilization_time: Duration = Duration::from_secs(10)
             => key("autopilot.server_stabilization_time")
-                .shown_as("AutopilotServerStabilizationTime", time),
+                .shown_as("AutopilotServerStabilizationTime", as_go_duration),
         /// Removes dead servers from the voters when that lowers the quorum.
-        removes_dead: bool = true
+        cleanup_dead_servers: bool = true
             => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
         /// Minimum number of voters left after removing dead servers. Must be odd; 0 and 1 mean the
         /// default.
-        voters_min: usize = 3
-            => key_with("autopilot.min_quorum", quorum).shown("AutopilotMinQuorum"),
+        min_voters: usize = 3
+            => key_with("autopilot.min_quorum", parse_min_quorum).shown("AutopilotMinQuorum"),
     }
 }
 
-fn quorum(field: &mut Field<'_>) -> Option<usize> {
+fn parse_min_quorum(field: &mut Field<'_>) -> Option<usize> {
     match field.integer::<usize>(0..=63)? {
         0 | 1 => None,
-        even if even.is_multiple_of(2) => field.refuse(format!(
+        even if even.is_multiple_of(2) => field.reject(format!(
             "{even} is even: an even number of servers survives no more failures than one less"
         )),
         odd => Some(odd),

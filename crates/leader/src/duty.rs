@@ -8,10 +8,10 @@ use herald_store::{Command, Operation};
 use herald_types::RequestContext;
 
 /// Maximum operations in one command of a duty, which bounds the size of its log entry.
-pub(super) const OPERATIONS_MAX: usize = 128;
+pub(super) const MAX_OPERATIONS: usize = 128;
 
 /// Delay before a duty retries after [`propose`] has failed.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Commits an operation under this leadership only; it is never forwarded to a later leader.
 /// Returns `None` on failure.
@@ -36,9 +36,9 @@ pub(super) trait Duty: Sized + Send + 'static {
 
     /// Spawns a task that runs the duty whenever this server becomes the leader.
     fn start(mut self, raft: &Raft, tasks: &Tasks) {
-        let mut status = raft.status_changed();
+        let mut status = raft.subscribe_status();
         tasks.spawn(async move {
-            while status.wait_for(|status| status.leads()).await.is_ok() {
+            while status.wait_for(|status| status.is_leader()).await.is_ok() {
                 let work = async {
                     self.lead().await;
                     // A duty that is done waits for the next leadership.
@@ -46,7 +46,7 @@ pub(super) trait Duty: Sized + Send + 'static {
                 };
                 let raft_runs = tokio::select! {
                     never = work => never,
-                    lost = status.wait_for(|status| !status.leads()) => lost.is_ok(),
+                    lost = status.wait_for(|status| !status.is_leader()) => lost.is_ok(),
                 };
                 if !raft_runs {
                     return;

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use herald_gossip::tags::{Agent, AgentServer};
+use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_raft::{Peer, ServerId};
 use herald_types::{Member, MemberStatus, NodeId};
 
-use super::{Autopilot, OwnServer};
+use super::{Autopilot, LocalServer};
 
 /// Returns the ID of server `number`.
 pub(super) fn id(number: u8) -> ServerId {
@@ -22,32 +22,32 @@ pub(super) fn peer(number: u8) -> Peer {
 }
 
 /// Returns server `number` as the local server.
-pub(super) fn own(number: u8, expect: u32) -> OwnServer {
-    OwnServer {
+pub(super) fn local_server(number: u8, bootstrap_expect: u32) -> LocalServer {
+    LocalServer {
         id: id(number),
         peer: peer(number),
         datacenter: "dc1".parse().unwrap(),
         bootstrap: false,
-        expect,
-        joins: false,
+        bootstrap_expect,
+        has_join_addresses: false,
         autopilot: Autopilot::default(),
     }
 }
 
 /// Returns server `number` as a gossip member.
 pub(super) fn server(number: u8, expect: u32) -> Member {
-    let agent = Agent {
+    let agent = AgentTags {
         node: "any".parse().unwrap(),
         id: NodeId::from_u128(number.into()),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        server: Some(AgentServer {
+        server: Some(ServerTags {
             port: 8300,
             wan_join_port: None,
             bootstrap: false,
             expect,
             tls: false,
-            commands: 1,
+            max_command_kind: 1,
         }),
     };
     Member {
@@ -61,18 +61,18 @@ pub(super) fn server(number: u8, expect: u32) -> Member {
 }
 
 /// Sets a tag on the member.
-pub(super) fn with(mut member: Member, name: &str, value: &str) -> Member {
+pub(super) fn with_tag(mut member: Member, name: &str, value: &str) -> Member {
     std::sync::Arc::make_mut(&mut member.tags).insert(name.to_owned(), value.to_owned());
     member
 }
 
 /// Sets the member's status.
-pub(super) fn now(member: Member, status: MemberStatus) -> Member {
+pub(super) fn with_status(member: Member, status: MemberStatus) -> Member {
     Member { status, ..member }
 }
 
 /// Turns the member into a Consul server.
-pub(super) fn foreign(mut member: Member) -> Member {
+pub(super) fn as_consul(mut member: Member) -> Member {
     std::sync::Arc::make_mut(&mut member.tags).remove("impl");
     member
 }

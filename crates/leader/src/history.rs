@@ -9,13 +9,13 @@ use herald_store::history::KIND_LEAD;
 use herald_store::{Operation, Reader};
 use herald_types::NodeName;
 
-use super::duty::{Duty, RETRY, propose};
-use super::members::{Members, all_can_apply};
+use super::duty::{Duty, RETRY_DELAY, propose};
+use super::members::{MemberSource, all_can_apply};
 
 /// Makes this server timestamp commands while it leads, and record its leadership after each
 /// election.
-pub fn start_history(members: impl Members, reader: Reader, raft: &Raft, tasks: &Tasks) {
-    raft.stamp_commands_if(move |status| {
+pub fn start_history(members: impl MemberSource, reader: Reader, raft: &Raft, tasks: &Tasks) {
+    raft.set_timestamp_rule(move |status| {
         reader.state().history.count() > 0 || all_can_apply(KIND_LEAD, status, &members.members())
     });
     Announcer(raft.clone()).start(raft, tasks);
@@ -26,7 +26,7 @@ struct Announcer(Raft);
 impl Duty for Announcer {
     async fn lead(&mut self) {
         while self.announce().await.is_none() {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -34,21 +34,21 @@ impl Duty for Announcer {
 impl Announcer {
     async fn announce(&self) -> Option<()> {
         let (raft, status) = (&self.0, self.0.status());
-        raft.stamps_commands().then_some(())?;
+        raft.timestamps_enabled().then_some(())?;
         let own = status.servers.iter().find(|it| it.id == raft.id())?;
         let name: NodeName = own.peer.name.parse().ok()?;
-        propose(raft, Operation::Lead(name, status.term)).await
+        propose(raft, Operation::RecordLeader(name, status.term)).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::{id, peer, server, with};
+    use crate::fixture::{id, peer, server, with_tag};
     use herald_raft::{Server, Status};
 
     #[test]
-    fn the_history_waits_for_a_server_that_is_older_or_unknown() {
+    fn history_waits_for_older_or_unknown_server() {
         let in_log = |number| Server {
             id: id(number),
             peer: peer(number),
@@ -58,7 +58,7 @@ mod tests {
             servers: vec![in_log(1), in_log(2)],
             ..Status::default()
         };
-        let new = |number| with(server(number, 0), "cmd", &KIND_LEAD.to_string());
+        let new = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
         assert!(all_can_apply(KIND_LEAD, &status, &[new(1), new(2)]));
         assert!(!all_can_apply(KIND_LEAD, &status, &[new(1), server(2, 0)]));
         assert!(!all_can_apply(KIND_LEAD, &status, &[new(1), new(3)]));

@@ -10,10 +10,10 @@ use herald_raft::{Peer, ServerId, Status};
 use herald_store as store;
 use herald_types::{Datacenter, Member, MemberStatus};
 
-use super::config::OwnServer;
+use super::config::LocalServer;
 
 /// A source of gossip members.
-pub trait Members: Send + Sync + 'static {
+pub trait MemberSource: Send + Sync + 'static {
     /// Returns all members, as last published.
     fn members(&self) -> Arc<[Member]>;
 
@@ -27,17 +27,17 @@ pub trait Members: Send + Sync + 'static {
 
     /// Returns whether there are other members but none has been heard for so long that this agent
     /// must be partitioned.
-    fn is_silent(&self) -> bool {
+    fn is_isolated(&self) -> bool {
         false
     }
 
     /// Returns whether `member` answers a ping within a second, whatever its status.
-    fn answers(&self, _member: &Member) -> impl Future<Output = bool> + Send {
+    fn answers_ping(&self, _member: &Member) -> impl Future<Output = bool> + Send {
         async { false }
     }
 }
 
-impl Members for Pool {
+impl MemberSource for Pool {
     fn members(&self) -> Arc<[Member]> {
         Self::members(self)
     }
@@ -47,16 +47,16 @@ impl Members for Pool {
     fn was_member(&self, name: &str) -> bool {
         Self::was_member(self, name)
     }
-    fn is_silent(&self) -> bool {
-        Self::is_silent(self)
+    fn is_isolated(&self) -> bool {
+        Self::is_isolated(self)
     }
-    fn answers(&self, member: &Member) -> impl Future<Output = bool> + Send {
-        Self::answers(self, member)
+    fn answers_ping(&self, member: &Member) -> impl Future<Output = bool> + Send {
+        Self::responds_to_ping(self, member)
     }
 }
 
 /// A fixed member list, for an agent without a pool.
-impl Members for Arc<[Member]> {
+impl MemberSource for Arc<[Member]> {
     fn members(&self) -> Self {
         Self::clone(self)
     }
@@ -68,20 +68,20 @@ impl Members for Arc<[Member]> {
 /// Returns the newest operation kind that every server of a datacenter can apply. Failed servers
 /// count, since they may come back.
 pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
-    let servers = members.iter().filter_map(tags::Server::of);
+    let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers
         .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
-    let kinds = servers.filter_map(|server| server.commands);
-    kinds.min().unwrap_or(store::KIND_NEWEST)
+    let kinds = servers.filter_map(|server| server.max_command_kind);
+    kinds.min().unwrap_or(store::LATEST_KIND)
 }
 
 /// Returns whether every server in the cluster is known to support operations of this kind. A
 /// server unknown to gossip counts as unsupported, since gossip knows no members just after
 /// startup.
 pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
-    let servers = members.iter().filter_map(tags::Server::of);
+    let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
-    let (able, older): (Vec<_>, Vec<_>) = servers.partition(|it| it.commands >= Some(kind));
+    let (able, older): (Vec<_>, Vec<_>) = servers.partition(|it| it.max_command_kind >= Some(kind));
     let is_able = |id| able.iter().any(|it| it.id.map(ServerId::from) == Some(id));
     // An older server outside the cluster counts too, because it would be added.
     older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_able(it.id))
@@ -106,14 +106,15 @@ pub(super) struct GossipServer {
 
 /// Lists the other herald servers of this datacenter.
 pub(super) fn other_servers(
-    own: &OwnServer,
+    local: &LocalServer,
     members: &[Member],
 ) -> impl Iterator<Item = GossipServer> {
-    let servers = members.iter().filter_map(tags::Server::of);
-    let peers = servers.filter(|server| server.is_herald() && server.datacenter == own.datacenter);
+    let servers = members.iter().filter_map(tags::Server::from_member);
+    let peers =
+        servers.filter(|server| server.is_herald() && server.datacenter == local.datacenter);
     peers.filter_map(|server| {
         Some(GossipServer {
-            id: server.id.map(ServerId::from).filter(|id| *id != own.id)?,
+            id: server.id.map(ServerId::from).filter(|id| *id != local.id)?,
             peer: Peer {
                 name: server.name,
                 address: server.address,

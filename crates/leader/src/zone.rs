@@ -16,18 +16,18 @@ use tokio::sync::watch;
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_client::Transport;
-use herald_client::dns::ask;
+use herald_client::dns::send_query;
 use herald_raft::Raft;
 use herald_store::zone::{self, Serial, Version};
 use herald_store::{Operation, Reader};
 
-use super::duty::{Duty, RETRY, propose};
-use super::members::{Members, all_can_apply, changed};
+use super::duty::{Duty, RETRY_DELAY, propose};
+use super::members::{MemberSource, all_can_apply, changed};
 
 /// Interval between polls of the secondaries.
-const ROUND: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout of the SOA query to a secondary.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+const SOA_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Failed polls tolerated before a warning. A new secondary has no serial until its first transfer.
 const MISSES_TOLERATED: u32 = 3;
@@ -47,7 +47,7 @@ pub struct ZoneConfig {
 /// disabled.
 pub fn start_zone(
     config: watch::Receiver<Option<ZoneConfig>>,
-    members: impl Members,
+    members: impl MemberSource,
     reader: Reader,
     raft: &Raft,
     tasks: &Tasks,
@@ -71,42 +71,42 @@ struct Publisher<M> {
     misses: BTreeMap<SocketAddr, u32>,
 }
 
-impl<M: Members> Duty for Publisher<M> {
+impl<M: MemberSource> Duty for Publisher<M> {
     async fn lead(&mut self) {
         // The secondaries whose serials this leader has taken into account. `None` until it first
         // publishes.
-        let mut heard = None;
+        let mut seen = None;
         loop {
             let config = self.config.borrow_and_update().clone();
-            let pause = match config {
+            let delay = match config {
                 Some(config) => self
-                    .round(&config, &mut heard)
+                    .poll_and_publish(&config, &mut seen)
                     .await
-                    .map_or(RETRY, |()| ROUND),
+                    .map_or(RETRY_DELAY, |()| POLL_INTERVAL),
                 None => Duration::MAX,
             };
-            drop(tokio::time::timeout(pause, changed(&mut self.config)).await);
+            drop(tokio::time::timeout(delay, changed(&mut self.config)).await);
         }
     }
 }
 
-impl<M: Members> Publisher<M> {
+impl<M: MemberSource> Publisher<M> {
     /// Polls the secondaries and republishes the zone if needed. Returns `None` if it must be
     /// retried.
-    async fn round(
+    async fn poll_and_publish(
         &mut self,
         config: &ZoneConfig,
-        heard: &mut Option<BTreeSet<SocketAddr>>,
+        seen: &mut Option<BTreeSet<SocketAddr>>,
     ) -> Option<()> {
-        let answers = self.ask_secondaries(config).await;
+        let serials = self.query_secondaries(config).await;
         let current = self.reader.peek(|state| state.zone.version().cloned());
-        if let (Some(current), Some(heard)) = (&current, &*heard) {
+        if let (Some(current), Some(seen)) = (&current, &*seen) {
             // A secondary that was unreachable until now may hold a serial from another history,
             // even a lower one.
-            let is_astray = |(address, serial): &(SocketAddr, Serial)| {
-                serial.is_after(current.serial) || !heard.contains(address)
+            let is_diverged = |(address, serial): &(SocketAddr, Serial)| {
+                serial.is_after(current.serial) || !seen.contains(address)
             };
-            if current.settings == config.settings && !answers.iter().any(is_astray) {
+            if current.settings == config.settings && !serials.iter().any(is_diverged) {
                 return Some(());
             }
         }
@@ -116,7 +116,7 @@ impl<M: Members> Publisher<M> {
             return None;
         }
         let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
-        let theirs = answers.iter().map(|(_, serial)| *serial);
+        let theirs = serials.iter().map(|(_, serial)| *serial);
         let version = Version {
             serial: theirs.map(Serial::next).fold(time, Serial::later),
             settings: Arc::clone(&config.settings),
@@ -129,20 +129,19 @@ impl<M: Members> Publisher<M> {
             "the zone {} is republished with serial {published}",
             config.domain
         );
-        heard
-            .get_or_insert_default()
-            .extend(answers.iter().map(|(address, _)| address));
+        seen.get_or_insert_default()
+            .extend(serials.iter().map(|(address, _)| address));
         Some(())
     }
 
     /// Returns the serials of the secondaries that report one.
-    async fn ask_secondaries(&mut self, config: &ZoneConfig) -> Vec<(SocketAddr, Serial)> {
-        let asked = config
+    async fn query_secondaries(&mut self, config: &ZoneConfig) -> Vec<(SocketAddr, Serial)> {
+        let queries = config
             .secondaries
             .iter()
-            .map(|it| serial_at(*it, &config.domain));
-        let mut answers = Vec::new();
-        for (address, serial) in config.secondaries.iter().zip(join_all(asked).await) {
+            .map(|it| query_serial(*it, &config.domain));
+        let mut serials = Vec::new();
+        for (address, serial) in config.secondaries.iter().zip(join_all(queries).await) {
             let misses = self.misses.entry(*address).or_default();
             *misses = serial.map_or(misses.saturating_add(1), |_| 0);
             if *misses == MISSES_TOLERATED + 1 {
@@ -151,15 +150,15 @@ impl<M: Members> Publisher<M> {
                     config.domain
                 );
             }
-            answers.extend(serial.map(|serial| (*address, serial)));
+            serials.extend(serial.map(|serial| (*address, serial)));
         }
-        answers
+        serials
     }
 }
 
 /// Queries a secondary for its serial, over TCP to prevent spoofed answers.
-async fn serial_at(secondary: SocketAddr, domain: &str) -> Option<Serial> {
+async fn query_serial(secondary: SocketAddr, domain: &str) -> Option<Serial> {
     let question = format!("{domain} SOA").parse().ok()?;
-    let answer = ask(secondary, Transport::Tcp, &question, ANSWER_WAIT).await;
+    let answer = send_query(secondary, Transport::Tcp, &question, SOA_QUERY_TIMEOUT).await;
     answer.ok()?.serial().map(Serial)
 }

@@ -17,7 +17,7 @@ keys! {
         /// Whether this agent is a server, which manages the service `consul` itself.
         server: bool = server,
         /// Limits on registrations and checks.
-        limits: Limits => part(),
+        limits: Limits => nested(),
         /// The timing of catalog syncs.
         sync: SyncConfig,
         /// Where registrations and check states are persisted; `None` holds them in memory only.
@@ -31,11 +31,11 @@ keys! {
     #[derive(Clone, Debug)]
     pub struct Limits {
         /// Maximum number of services.
-        services_max: usize = 65_536,
+        max_services: usize = 65_536,
         /// Maximum number of checks.
-        checks_max: usize = 262_144,
+        max_checks: usize = 262_144,
         /// Maximum size of a check's stored output, in bytes.
-        output_octets_max: usize = 4_096
+        max_output_bytes: usize = 4_096
             => integer("check_output_max_size", 1..=1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
         /// Networks that checks may connect to even though they are link-local or host a cloud
@@ -44,7 +44,7 @@ keys! {
         /// Maximum delay before a check's new output is synced to the catalog when its status has
         /// not changed.
         check_update_interval: Duration = Duration::from_secs(300)
-            => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", time),
+            => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", as_go_duration),
         /// How long a drain survives a new registration of the instance with the same address and
         /// port. After such a registration, the drain ends when this time is up.
         drain_hold_time: Duration = Duration::from_secs(30) => key("drain_hold_time").reloads(),
@@ -53,9 +53,9 @@ keys! {
         /// Allows checks that run programs, but only from this agent's configuration files.
         enable_local_script_checks: bool => key("enable_local_script_checks").reloads(),
         /// Maximum number of check runs in flight.
-        runs_max: usize = 512,
+        max_runs: usize = 512,
         /// Maximum number of those runs that execute programs.
-        programs_max: usize = 64,
+        max_programs: usize = 64,
     }
 }
 
@@ -70,22 +70,22 @@ pub struct SyncConfig {
     pub nodes: NodeCount,
     /// The backoff after a first failure; it doubles with each further one. Default 100 ms.
     #[default(Duration::from_millis(100))]
-    pub retry_min: Duration,
+    pub min_backoff: Duration,
     /// The maximum backoff, plus up to as much again in jitter. Default 15 s.
     #[default(Duration::from_secs(15))]
-    pub retry_max: Duration,
+    pub max_backoff: Duration,
     /// How long a change waits for the catalog before it is acknowledged anyway. Default 250 ms.
     #[default(Duration::from_millis(250))]
-    pub acknowledge_wait: Duration,
+    pub ack_timeout: Duration,
 }
 
 impl Config {
     pub(super) fn validate(&self) -> Result<(), StartError> {
         for (what, count) in [
-            ("most runs of checks in flight", self.limits.runs_max),
+            ("most runs of checks in flight", self.limits.max_runs),
             (
                 "most programs of checks in flight",
-                self.limits.programs_max,
+                self.limits.max_programs,
             ),
         ] {
             if count == 0 {
@@ -97,8 +97,8 @@ impl Config {
                 "interval of comparisons with the catalog",
                 self.sync.interval,
             ),
-            ("pause after a failed write", self.sync.retry_min),
-            ("longest pause after failed writes", self.sync.retry_max),
+            ("pause after a failed write", self.sync.min_backoff),
+            ("longest pause after failed writes", self.sync.max_backoff),
         ] {
             if duration.is_zero() {
                 return Err(StartError::Zero { what });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use herald_health::{Limits, Mechanism};
+use herald_health::{CheckKind, CheckLimits};
 use herald_types::{
     CheckId, NameError, Service, ServiceId, Status, TaggedAddress, TaggedAddresses,
 };
@@ -37,7 +37,7 @@ pub struct CheckDefinition {
     /// The service it belongs to; `None` for a check of the node.
     pub service_id: Option<ServiceId>,
     /// How the check is run.
-    pub mechanism: Mechanism,
+    pub mechanism: CheckKind,
     /// Time in critical state after which the service is removed from this agent.
     pub deregister_critical_service_after: Option<Duration>,
     /// Consecutive successes before the check turns passing. Default 0.
@@ -47,12 +47,12 @@ pub struct CheckDefinition {
     /// Consecutive failures before the check turns critical. Default 0.
     pub failures_before_critical: u32,
     /// Maximum bytes of output to store, if lower than the agent's limit.
-    pub output_octets_max: Option<usize>,
+    pub max_output_bytes: Option<usize>,
 }
 
 impl CheckDefinition {
     /// Creates a check of the given kind, with defaults for everything else.
-    pub fn new(mechanism: Mechanism) -> Self {
+    pub fn new(mechanism: CheckKind) -> Self {
         Self {
             id: None,
             name: Box::default(),
@@ -64,19 +64,19 @@ impl CheckDefinition {
             success_before_passing: 0,
             failures_before_warning: 0,
             failures_before_critical: 0,
-            output_octets_max: None,
+            max_output_bytes: None,
         }
     }
 
-    pub(super) fn limits(&self, output_octets_max: usize) -> Limits {
-        Limits {
+    pub(super) fn limits(&self, max_output_bytes: usize) -> CheckLimits {
+        CheckLimits {
             ttl: self.mechanism.ttl(),
             reap_after: self
                 .deregister_critical_service_after
                 .filter(|_| self.service_id.is_some()),
-            output_octets_max: self
-                .output_octets_max
-                .map_or(output_octets_max, |own| own.min(output_octets_max)),
+            max_output_bytes: self
+                .max_output_bytes
+                .map_or(max_output_bytes, |own| own.min(max_output_bytes)),
             interval: self.mechanism.interval(),
             success_before_passing: self.success_before_passing,
             failures_before_warning: self.failures_before_warning,
@@ -87,7 +87,7 @@ impl CheckDefinition {
 
 /// Assigns IDs, names and the service to the checks of `definition`. If IDs repeat, the last check
 /// wins.
-pub(super) fn numbered(
+pub(super) fn assign_check_ids(
     definition: ServiceDefinition,
 ) -> Result<(Service, BTreeMap<CheckId, CheckDefinition>), NameError> {
     let ServiceDefinition { service, checks } = definition;
@@ -112,7 +112,7 @@ pub(super) fn numbered(
 
 /// Adds the tagged addresses that the service's own IP address implies: `lan_ipv4` and `wan_ipv4`,
 /// or their IPv6 equivalents, with its port. Explicit tagged addresses are retained.
-pub(super) fn tag_addresses(service: &mut Service) {
+pub(super) fn add_tagged_addresses(service: &mut Service) {
     let labels = match service.address.ip() {
         None => return,
         Some(IpAddr::V4(_)) => ["lan_ipv4", "wan_ipv4"],
@@ -144,7 +144,7 @@ pub(super) mod tests {
             weights: Weights::default(),
             enable_tag_override: false,
             tagged_addresses: None,
-            rest: None,
+            passthrough: None,
         }
     }
 
@@ -152,7 +152,7 @@ pub(super) mod tests {
     pub(crate) fn ttl(id: &str, seconds: u64) -> CheckDefinition {
         CheckDefinition {
             id: (!id.is_empty()).then(|| id.parse().unwrap()),
-            ..CheckDefinition::new(Mechanism::Ttl(Duration::from_secs(seconds)))
+            ..CheckDefinition::new(CheckKind::Ttl(Duration::from_secs(seconds)))
         }
     }
 
@@ -161,7 +161,7 @@ pub(super) mod tests {
             service: service("web", "w1"),
             checks: checks.to_vec(),
         };
-        let (_, checks) = numbered(definition).unwrap();
+        let (_, checks) = assign_check_ids(definition).unwrap();
         checks
             .iter()
             .map(|(id, check)| {
@@ -172,7 +172,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_check_takes_the_id_of_its_service_and_several_are_numbered() {
+    fn single_check_takes_service_id_and_several_are_numbered() {
         assert_eq!(ids(&[ttl("", 1)]), [("service:w1".into(), 1)]);
         assert_eq!(
             ids(&[ttl("", 1), ttl("own", 2), ttl("", 3)]),
@@ -185,16 +185,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn of_checks_with_equal_ids_the_last_stays() {
+    fn last_check_with_duplicate_id_wins() {
         assert_eq!(ids(&[ttl("a", 1), ttl("a", 2)]), [("a".into(), 2)]);
     }
 
     #[test]
-    fn an_ip_address_is_tagged_by_family() {
+    fn ip_address_is_tagged_by_family() {
         let tagged = |address: &str| {
             let mut service = service("web", "w1");
             service.address = Address::from_text(address);
-            tag_addresses(&mut service);
+            add_tagged_addresses(&mut service);
             let tagged = service.tagged_addresses.unwrap_or_default();
             tagged
                 .iter()
@@ -220,7 +220,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn given_tagged_addresses_stay() {
+    fn explicit_tagged_addresses_are_retained() {
         let mut service = service("web", "w1");
         service.address = Address::from_text("10.0.0.1");
         let own = TaggedAddress {
@@ -229,7 +229,7 @@ pub(super) mod tests {
         };
         let given = TaggedAddresses::from([("wan_ipv4".into(), own.clone())]);
         service.tagged_addresses = Some(Box::new(given));
-        tag_addresses(&mut service);
+        add_tagged_addresses(&mut service);
         let tagged = service.tagged_addresses.unwrap();
         assert_eq!(tagged.get("wan_ipv4"), Some(&own));
         assert_eq!(tagged.len(), 2);

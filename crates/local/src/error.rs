@@ -7,15 +7,15 @@ use herald_types::NameError;
 pub enum ChangeError<E> {
     /// The change was rejected; nothing changed.
     #[error(transparent)]
-    Refused(#[from] E),
+    Rejected(#[from] E),
     /// The change could not be persisted; nothing changed.
     #[error(transparent)]
-    Keep(KeepError),
+    Persist(PersistError),
 }
 
 /// A change could not be persisted. Nothing changed, and a retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeepError {
+pub enum PersistError {
     /// Writing to the disk failed.
     #[error("not registered, since it cannot be kept: {reason}")]
     Disk {

@@ -4,17 +4,17 @@ use herald_base::document::Fields;
 use herald_base::document::keys::Key;
 
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::draft::{CheckDraft, DraftError, ServiceDraft};
 use super::error::RegisterError;
+use super::parse::{DefinitionError, RawCheck, RawService};
 
 /// The services and checks of all configuration files, in the order in which they were read. If two
 /// have the same ID, the later one wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileDefinitions {
     /// Services with their checks.
-    pub services: Vec<Placed<ServiceDefinition>>,
+    pub services: Vec<Located<ServiceDefinition>>,
     /// Standalone checks, of the node or of the service that they name.
-    pub checks: Vec<Placed<CheckDefinition>>,
+    pub checks: Vec<Located<CheckDefinition>>,
 }
 
 impl FileDefinitions {
@@ -26,9 +26,9 @@ impl FileDefinitions {
 
 /// A definition and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed<T> {
+pub struct Located<T> {
     /// File and line for messages, as in `web.json:3`.
-    pub place: Box<str>,
+    pub location: Box<str>,
     /// The definition.
     pub definition: T,
 }
@@ -39,7 +39,7 @@ pub struct Placed<T> {
 pub enum FilesError {
     /// One definition cannot be registered.
     #[error("{place}: {reason}")]
-    Refused {
+    Rejected {
         /// File and line.
         place: Box<str>,
         /// The cause.
@@ -64,29 +64,30 @@ impl FileDefinitions {
     /// Declares the four keys that hold definitions; each takes one object or a list.
     pub fn key() -> Key<Self> {
         Key::new("services|service|checks|check", |source| {
-            let (read, validate) = (ServiceDraft::from_fields, ServiceDraft::validate);
-            let services =
-                ["services", "service"].map(|key| placed(source.fields, key, read, validate));
-            let (read, validate) = (CheckDraft::from_fields, CheckDraft::validate);
-            let checks = ["checks", "check"].map(|key| placed(source.fields, key, read, validate));
+            let (read, validate) = (RawService::from_fields, RawService::validate);
+            let services = ["services", "service"]
+                .map(|key| read_definitions(source.fields, key, read, validate));
+            let (read, validate) = (RawCheck::from_fields, RawCheck::validate);
+            let checks =
+                ["checks", "check"].map(|key| read_definitions(source.fields, key, read, validate));
             let (services, checks) = (services.concat(), checks.concat());
             Some(Self { services, checks })
         })
     }
 }
 
-fn placed<D, T>(
+fn read_definitions<D, T>(
     fields: &mut Fields<'_>,
     key: &'static str,
     read: fn(&mut Fields<'_>) -> D,
-    validate: fn(D) -> Result<T, DraftError>,
-) -> Vec<Placed<T>> {
-    fields.with(key, |all| {
-        all.several(|field| {
+    validate: fn(D) -> Result<T, DefinitionError>,
+) -> Vec<Located<T>> {
+    fields.get_with(key, |all| {
+        all.one_or_many(|field| {
             let draft = field.object(read)?;
-            Some(Placed {
-                place: field.node.place.to_string().into(),
-                definition: field.accept(validate(draft))?,
+            Some(Located {
+                location: field.node.location.to_string().into(),
+                definition: field.ok_or_reject(validate(draft))?,
             })
         })
     })

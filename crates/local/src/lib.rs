@@ -14,25 +14,25 @@
 //! **Invariant**: only this node's entries are ever removed from the catalog, and never those that
 //! the servers manage: the service `consul` and the check `serfHealth`.
 
+mod aliases;
 mod config;
 mod core;
 mod definition;
-mod draft;
 mod error;
 pub mod events;
 mod files;
-mod followers;
-mod gauges;
-mod keeper;
-mod kept;
+mod journal;
+mod journal_writer;
+mod metrics;
 mod node;
+mod parse;
 mod pending;
 mod probe;
 mod runs;
+mod scheduler;
 mod shared;
 mod state;
 mod sync;
-mod turns;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,35 +43,35 @@ use tokio::time::Instant;
 
 use herald_api::Api;
 use herald_base::clock;
-use herald_base::conn_limit::shares::Share;
+use herald_base::conn_limit::quota::Quota;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_health::{Runner, RunnerConfig};
+use herald_health::{CheckRunner, RunnerConfig};
 use herald_types::{CheckId, Meta, Node, NodeName, ServiceId};
 
 pub use self::config::{Config, Limits, SyncConfig};
 use self::core::Core;
 pub use self::core::ServiceMaintenance;
 pub use self::definition::{CheckDefinition, ServiceDefinition};
-pub use self::draft::DraftError;
-#[cfg(any(test, feature = "test-support"))]
-pub use self::draft::fixture::CHECK_FIELDS;
-pub use self::draft::{CheckDraft, ServiceDraft};
 pub use self::error::{
-    ChangeError, KeepError, MaintenanceError, RegisterError, ReportError, UnknownCheck,
+    ChangeError, MaintenanceError, PersistError, RegisterError, ReportError, UnknownCheck,
     UnknownService,
 };
-pub use self::files::{FileDefinitions, FilesError, Placed};
-pub use self::kept::{FileError, OpenError, Storage};
-use self::kept::{LocalFiles, Record};
+pub use self::files::{FileDefinitions, FilesError, Located};
+pub use self::journal::{FileError, OpenError, Storage};
+use self::journal::{JournalFiles, Record};
 pub use self::node::node_entry;
+pub use self::parse::DefinitionError;
+#[cfg(any(test, feature = "test-support"))]
+pub use self::parse::fixture::CHECK_FIELDS;
+pub use self::parse::{RawCheck, RawService};
 use self::shared::{Shared, sleep_until};
 pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;
-pub use herald_health::{Mechanism, MechanismError, Report, Settings};
+pub use herald_health::{CheckKind, CheckKindError, CheckResult, CheckSettings};
 
 /// How long a TTL report waits for the disk before it is acknowledged anyway.
-const REPORT_WAIT: Duration = Duration::from_secs(1);
+const REPORT_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The component could not start.
 #[derive(Debug, thiserror::Error)]
@@ -84,18 +84,18 @@ pub enum StartError {
     },
     /// The journal on disk cannot be used.
     #[error(transparent)]
-    Kept(#[from] OpenError),
+    Journal(#[from] OpenError),
 }
 
 /// A handle to the services and checks of this node. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Local {
     shared: Arc<Shared>,
-    runner: Arc<Runner>,
+    runner: Arc<CheckRunner>,
     /// The queue of the journal writer; `None` without a data directory.
-    keeper: Option<mpsc::Sender<Box<dyn keeper::Change>>>,
+    journal_queue: Option<mpsc::Sender<Box<dyn journal_writer::Change>>>,
     /// Bounds the bytes in that queue.
-    backlog: Share,
+    backlog: Quota,
 }
 
 /// Starts the check timer and the task that syncs the catalog.
@@ -109,15 +109,15 @@ pub fn start(
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
     let storage = Storage::open(config.data_dir.as_deref())?;
-    start_on(storage, config, api, metrics, tasks)
+    start_with_storage(storage, config, api, metrics, tasks)
 }
 
 /// Like [`start`], but with storage that is already open.
 ///
 /// # Errors
 /// [`StartError::Zero`].
-pub fn start_on(
-    Storage(kept): Storage,
+pub fn start_with_storage(
+    Storage(files): Storage,
     config: Config,
     api: Api,
     metrics: &Metrics,
@@ -125,31 +125,31 @@ pub fn start_on(
 ) -> Result<Local, StartError> {
     config.validate()?;
     let shared = Arc::new(Shared::new(&config, metrics));
-    let keeper = kept.map(|kept| start_keeper(&shared, kept, metrics, tasks));
-    let runner = Arc::new(Runner::new(RunnerConfig::default()));
-    runner.allow(config.limits.check_allowed_networks.clone());
-    let runs = runs::Runs {
+    let journal_writer = files.map(|files| start_journal_writer(&shared, files, metrics, tasks));
+    let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));
+    runner.set_allowed_networks(config.limits.check_allowed_networks.clone());
+    let runs = runs::RunDispatcher {
         shared: Arc::clone(&shared),
         api: api.clone(),
         runner: Arc::clone(&runner),
         tasks: tasks.clone(),
-        counts: runs::Counts::new(metrics),
+        metrics: runs::CheckRunMetrics::new(metrics),
     };
     runs.start(&config.limits);
-    let sync = sync::Sync {
+    let sync = sync::Syncer {
         shared: Arc::clone(&shared),
         api,
         config: config.sync,
-        counts: sync::Counts::new(metrics),
+        metrics: sync::SyncMetrics::new(metrics),
     };
     tasks.spawn(sync.run());
-    let timed = Arc::clone(&shared);
-    tasks.spawn(async move { timed.keep_time().await });
+    let timer = Arc::clone(&shared);
+    tasks.spawn(async move { timer.run_timer().await });
     Ok(Local {
         shared,
         runner,
-        keeper,
-        backlog: Share::new(keeper::MAX_BACKLOG_BYTES),
+        journal_queue: journal_writer,
+        backlog: Quota::new(journal_writer::MAX_BACKLOG_BYTES),
     })
 }
 
@@ -162,24 +162,28 @@ pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), Fi
     let (limits, node) = (config.limits.clone(), config.node.name.clone());
     let mut core = Core::new(limits.clone(), config.server, node, 0);
     // A check may belong to a service that was registered over HTTP.
-    let found = config.data_dir.as_deref().map(kept::look);
+    let content = config.data_dir.as_deref().map(journal::peek);
     let now = clock::now();
-    core.restore(now, clock::since_epoch(), found.unwrap_or_default());
+    core.restore(now, clock::since_epoch(), content.unwrap_or_default());
     core.load(now, definitions, limits)
 }
 
 /// Restores the journal's contents and starts the task that writes to it.
-fn start_keeper(
+fn start_journal_writer(
     shared: &Arc<Shared>,
-    (kept, found): (LocalFiles, kept::DiskContent),
+    (files, content): (JournalFiles, journal::JournalContent),
     metrics: &Metrics,
     tasks: &Tasks,
-) -> mpsc::Sender<Box<dyn keeper::Change>> {
-    let wall = clock::since_epoch();
-    shared.change(|core, now| core.restore(now, wall, found));
-    let (sender, queue) = mpsc::channel(keeper::WAITING_MAX);
-    let keeper = keeper::Keeper::new(Arc::clone(shared), kept, keeper::Counts::new(metrics));
-    tasks.spawn_draining(keeper.run(queue, tasks.stopping()));
+) -> mpsc::Sender<Box<dyn journal_writer::Change>> {
+    let wall_time = clock::since_epoch();
+    shared.change(|core, now| core.restore(now, wall_time, content));
+    let (sender, queue) = mpsc::channel(journal_writer::MAX_QUEUED_CHANGES);
+    let journal_writer = journal_writer::JournalWriter::new(
+        Arc::clone(shared),
+        files,
+        journal_writer::JournalMetrics::new(metrics),
+    );
+    tasks.spawn_draining(journal_writer.run(queue, tasks.stopping()));
     sender
 }
 
@@ -219,10 +223,13 @@ impl Local {
         definition: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let (planned, bytes) = (definition.clone(), keeper::weigh(&definition));
-        self.keep(
+        let (to_plan, bytes) = (
+            definition.clone(),
+            journal_writer::estimate_bytes(&definition),
+        );
+        self.persist_and_apply(
             bytes,
-            move |core| core.plan_service(&planned, replace_checks),
+            move |core| core.plan_register_service(&to_plan, replace_checks),
             move |core, now| core.register_service(now, definition, replace_checks),
         )
         .await
@@ -236,10 +243,10 @@ impl Local {
         &self,
         id: &ServiceId,
     ) -> Result<(), ChangeError<UnknownService>> {
-        let (planned, id) = (id.clone(), id.clone());
-        self.keep(
+        let (to_plan, id) = (id.clone(), id.clone());
+        self.persist_and_apply(
             0,
-            move |core| core.plan_no_service(&planned),
+            move |core| core.plan_deregister_service(&to_plan),
             move |core, _| core.deregister_service(&id),
         )
         .await
@@ -254,10 +261,13 @@ impl Local {
         &self,
         definition: CheckDefinition,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let (planned, bytes) = (definition.clone(), keeper::weigh(&definition));
-        self.keep(
+        let (to_plan, bytes) = (
+            definition.clone(),
+            journal_writer::estimate_bytes(&definition),
+        );
+        self.persist_and_apply(
             bytes,
-            move |core| core.plan_check(&planned),
+            move |core| core.plan_register_check(&to_plan),
             move |core, now| core.register_check(now, definition),
         )
         .await
@@ -268,10 +278,10 @@ impl Local {
     /// # Errors
     /// The check does not exist, or the removal cannot be persisted. Nothing changed.
     pub async fn deregister_check(&self, id: &CheckId) -> Result<(), ChangeError<UnknownCheck>> {
-        let (planned, id) = (id.clone(), id.clone());
-        self.keep(
+        let (to_plan, id) = (id.clone(), id.clone());
+        self.persist_and_apply(
             0,
-            move |core| core.plan_no_check(&planned),
+            move |core| core.plan_deregister_check(&to_plan),
             move |core, _| core.deregister_check(&id),
         )
         .await
@@ -283,16 +293,16 @@ impl Local {
     ///
     /// # Errors
     /// [`ReportError`]: nothing changed.
-    pub async fn report(&self, id: &CheckId, report: Report) -> Result<(), ReportError> {
+    pub async fn update_ttl(&self, id: &CheckId, report: CheckResult) -> Result<(), ReportError> {
         let report = |core: &mut Core, now| {
-            let taken = core.report(now, id, report);
-            taken.map(|()| core.states_count())
+            let result = core.update_ttl(now, id, report);
+            result.map(|()| core.state_change_count())
         };
-        let (taken, generation) = self.shared.change(report);
-        let count = taken?;
+        let (result, generation) = self.shared.change(report);
+        let count = result?;
         tokio::join!(
-            self.wait_until_told(generation),
-            self.wait_until_noted(count)
+            self.wait_until_synced(generation),
+            self.wait_until_persisted(count)
         );
         Ok(())
     }
@@ -302,17 +312,17 @@ impl Local {
     ///
     /// # Errors
     /// The change cannot be persisted. Nothing changed.
-    pub async fn node_maintenance(
+    pub async fn set_node_maintenance(
         &self,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<Infallible>> {
         let reason = reason.map(str::to_owned);
-        let planned = reason.clone();
-        self.keep(
-            keeper::weigh(&reason),
-            move |core| Ok(core.plan_node_maintenance(planned.as_deref())),
+        let to_plan = reason.clone();
+        self.persist_and_apply(
+            journal_writer::estimate_bytes(&reason),
+            move |core| Ok(core.plan_node_maintenance(to_plan.as_deref())),
             move |core, now| {
-                core.node_maintenance(now, reason.as_deref());
+                core.set_node_maintenance(now, reason.as_deref());
                 Ok(())
             },
         )
@@ -324,18 +334,18 @@ impl Local {
     ///
     /// # Errors
     /// [`MaintenanceError`], or the change cannot be persisted. Nothing changed.
-    pub async fn service_maintenance(
+    pub async fn set_service_maintenance(
         &self,
         id: &ServiceId,
         kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<MaintenanceError>> {
         let (id, reason) = (id.clone(), reason.map(str::to_owned));
-        let planned = (id.clone(), reason.clone());
-        self.keep(
-            keeper::weigh(&reason),
-            move |core| core.plan_service_maintenance(&planned.0, kind, planned.1.as_deref()),
-            move |core, now| core.service_maintenance(now, &id, kind, reason.as_deref()),
+        let to_plan = (id.clone(), reason.clone());
+        self.persist_and_apply(
+            journal_writer::estimate_bytes(&reason),
+            move |core| core.plan_service_maintenance(&to_plan.0, kind, to_plan.1.as_deref()),
+            move |core, now| core.set_service_maintenance(now, &id, kind, reason.as_deref()),
         )
         .await
     }
@@ -355,7 +365,7 @@ impl Local {
         self.change(|core, now| {
             core.load(now, definitions, limits)?;
             // No new check can have run yet, because runs cannot start while the core is locked.
-            self.runner.allow(networks);
+            self.runner.set_allowed_networks(networks);
             Ok(())
         })
         .await
@@ -378,70 +388,71 @@ impl Local {
             ..Node::clone(&node)
         };
         self.shared.node.store(Arc::new(node));
-        self.change(|core, _| core.mark_node()).await;
+        self.change(|core, _| core.mark_node_dirty()).await;
     }
 
     /// Changes the core, and waits for the resulting catalog sync, if any.
     async fn change<T>(&self, change: impl FnOnce(&mut Core, Instant) -> T) -> T {
         let (result, generation) = self.shared.change(change);
-        self.wait_until_told(generation).await;
+        self.wait_until_synced(generation).await;
         result
     }
 
     /// Persists a change and then applies it. `plan` returns the records to write, and must reject
     /// whatever `apply` would. `bytes` is the approximate memory that the change holds while
     /// queued.
-    async fn keep<E: Send + 'static>(
+    async fn persist_and_apply<E: Send + 'static>(
         &self,
         bytes: usize,
         plan: impl FnOnce(&Core) -> Result<Vec<Record>, E> + Send + 'static,
         apply: impl FnOnce(&mut Core, Instant) -> Result<(), E> + Send + 'static,
     ) -> Result<(), ChangeError<E>> {
-        let Some(keeper) = &self.keeper else {
-            return self.change(apply).await.map_err(ChangeError::Refused);
+        let Some(journal_writer) = &self.journal_queue else {
+            return self.change(apply).await.map_err(ChangeError::Rejected);
         };
-        let backlog = ChangeError::Keep(KeepError::Backlog {
-            max_bytes: keeper::MAX_BACKLOG_BYTES,
+        let backlog = ChangeError::Persist(PersistError::Backlog {
+            max_bytes: journal_writer::MAX_BACKLOG_BYTES,
         });
-        let reservation = self.backlog.try_hold(bytes).ok_or(backlog)?;
+        let reservation = self.backlog.try_reserve(bytes).ok_or(backlog)?;
         // The change stays queued if the caller is cancelled, so it must own its reservation.
-        let (change, told) = keeper::change(plan, move |core: &mut Core, now| {
+        let (change, outcome) = journal_writer::new_change(plan, move |core: &mut Core, now| {
             drop(reservation);
             apply(core, now)
         });
-        keeper.try_send(change).map_err(|error| {
-            ChangeError::Keep(match error {
-                mpsc::error::TrySendError::Full(_) => KeepError::Busy {
-                    limit: keeper::WAITING_MAX,
+        journal_writer.try_send(change).map_err(|error| {
+            ChangeError::Persist(match error {
+                mpsc::error::TrySendError::Full(_) => PersistError::Busy {
+                    limit: journal_writer::MAX_QUEUED_CHANGES,
                 },
-                mpsc::error::TrySendError::Closed(_) => KeepError::Stopping,
+                mpsc::error::TrySendError::Closed(_) => PersistError::Stopping,
             })
         })?;
-        let told = told.await;
-        let ((), generation) = told.unwrap_or(Err(ChangeError::Keep(KeepError::Stopping)))?;
-        self.wait_until_told(generation).await;
+        let outcome = outcome.await;
+        let ((), generation) =
+            outcome.unwrap_or(Err(ChangeError::Persist(PersistError::Stopping)))?;
+        self.wait_until_synced(generation).await;
         Ok(())
     }
 
     /// Waits until the first `count` check state changes are persisted.
-    async fn wait_until_noted(&self, count: u64) {
-        if self.keeper.is_none() {
+    async fn wait_until_persisted(&self, count: u64) {
+        if self.journal_queue.is_none() {
             return;
         }
-        let mut noted = self.shared.noted.subscribe();
+        let mut persisted = self.shared.persisted_states.subscribe();
         self.shared.report_wake.notify_one();
-        let written = noted.wait_for(|noted| *noted >= count);
+        let written = persisted.wait_for(|persisted| *persisted >= count);
         // Accept the report even on timeout: a slow disk must not make services critical.
-        drop(tokio::time::timeout(REPORT_WAIT, written).await);
+        drop(tokio::time::timeout(REPORT_WRITE_TIMEOUT, written).await);
     }
 
-    async fn wait_until_told(&self, generation: Option<u64>) {
+    async fn wait_until_synced(&self, generation: Option<u64>) {
         let Some(generation) = generation else {
             return;
         };
         let mut synced = self.shared.synced.subscribe();
-        let told = synced.wait_for(|synced| *synced >= generation);
+        let outcome = synced.wait_for(|synced| *synced >= generation);
         // On timeout the change remains in effect, and its sync continues in the background.
-        drop(tokio::time::timeout(self.shared.acknowledge_wait, told).await);
+        drop(tokio::time::timeout(self.shared.ack_timeout, outcome).await);
     }
 }

@@ -7,59 +7,59 @@ use herald_types::{CheckId, ServiceId};
 /// Entries that may differ between this agent and the catalog. An ID that the agent knows will be
 /// registered; any other will be deregistered.
 ///
-/// **Invariant**: holds at most `length_max` IDs. Beyond that it only requests a full sync, which
+/// **Invariant**: holds at most `max_len` IDs. Beyond that it only requests a full sync, which
 /// finds the same differences.
 #[derive(Debug)]
 pub(super) struct DirtyEntries {
     pub(super) node: bool,
     pub(super) services: BTreeSet<ServiceId>,
     pub(super) checks: BTreeSet<CheckId>,
-    pub(super) compare: bool,
-    length_max: usize,
+    pub(super) needs_full_sync: bool,
+    max_len: usize,
 }
 
 impl DirtyEntries {
-    pub(super) fn new(length_max: usize) -> Self {
+    pub(super) fn new(max_length: usize) -> Self {
         Self {
             node: false,
             services: BTreeSet::new(),
             checks: BTreeSet::new(),
-            compare: false,
-            length_max,
+            needs_full_sync: false,
+            max_len: max_length,
         }
     }
 
-    pub(super) fn service(&mut self, id: ServiceId) {
+    pub(super) fn add_service(&mut self, id: ServiceId) {
         self.services.insert(id);
-        self.bound();
+        self.enforce_limit();
     }
 
-    pub(super) fn check(&mut self, id: CheckId) {
+    pub(super) fn add_check(&mut self, id: CheckId) {
         self.checks.insert(id);
-        self.bound();
+        self.enforce_limit();
     }
 
     /// Takes all entries, leaving the set empty.
     pub(super) fn take(&mut self) -> Self {
-        let empty = Self::new(self.length_max);
+        let empty = Self::new(self.max_len);
         std::mem::replace(self, empty)
     }
 
     /// Restores entries whose sync failed.
     pub(super) fn merge(&mut self, mut other: Self) {
         self.node |= other.node;
-        self.compare |= other.compare;
+        self.needs_full_sync |= other.needs_full_sync;
         self.services.append(&mut other.services);
         self.checks.append(&mut other.checks);
-        self.bound();
+        self.enforce_limit();
     }
 
     /// Adds the differences that a full sync found, ignoring the limit since they are about to be
     /// sent.
     pub(super) fn merge_unbounded(&mut self, other: Self) {
-        let length_max = std::mem::replace(&mut self.length_max, usize::MAX);
+        let max_length = std::mem::replace(&mut self.max_len, usize::MAX);
         self.merge(other);
-        self.length_max = length_max;
+        self.max_len = max_length;
     }
 
     /// Returns the number of IDs.
@@ -67,11 +67,11 @@ impl DirtyEntries {
         self.services.len() + self.checks.len()
     }
 
-    fn bound(&mut self) {
-        if self.len() > self.length_max {
+    fn enforce_limit(&mut self) {
+        if self.len() > self.max_len {
             self.services.clear();
             self.checks.clear();
-            self.compare = true;
+            self.needs_full_sync = true;
         }
     }
 }
@@ -81,17 +81,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn past_the_bound_only_a_comparison_is_wished_for() {
+    fn overflow_falls_back_to_a_full_sync() {
         let mut pending = DirtyEntries::new(2);
-        pending.service("a".parse().unwrap());
-        pending.check("b".parse().unwrap());
-        assert!(!pending.compare);
-        pending.check("c".parse().unwrap());
-        assert!(pending.compare);
+        pending.add_service("a".parse().unwrap());
+        pending.add_check("b".parse().unwrap());
+        assert!(!pending.needs_full_sync);
+        pending.add_check("c".parse().unwrap());
+        assert!(pending.needs_full_sync);
         assert_eq!(pending.len(), 0);
         let taken = pending.take();
-        assert!(!pending.compare);
+        assert!(!pending.needs_full_sync);
         pending.merge(taken);
-        assert!(pending.compare);
+        assert!(pending.needs_full_sync);
     }
 }

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use herald_api::{Api, Excerpt};
-use herald_health::{AliasTarget, FollowedCheck, Mechanism, Probe};
+use herald_api::{Api, CatalogSubset};
+use herald_health::{AliasResolver, AliasTarget, AliasedCheck, CheckKind};
 use herald_types::{Check, CheckId, Consistency, NodeName, RequestContext, ServiceId};
 
 use super::Shared;
@@ -17,18 +17,18 @@ pub(super) struct AliasProbe {
     pub(super) id: CheckId,
 }
 
-impl Probe for AliasProbe {
-    async fn look(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
+impl AliasResolver for AliasProbe {
+    async fn resolve(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
         let own = &self.shared.node_name;
         if node.is_empty() || node.eq_ignore_ascii_case(own.as_str()) {
-            return Ok(self.look_here(&self.shared.published.load(), service));
+            return Ok(self.look_up_local(&self.shared.published.load(), service));
         }
-        self.look_there(node, service).await
+        self.look_up_remote(node, service).await
     }
 }
 
 impl AliasProbe {
-    fn look_here(&self, state: &LocalState, service: &str) -> AliasTarget {
+    fn look_up_local(&self, state: &LocalState, service: &str) -> AliasTarget {
         let unknown = || {
             let node = &self.shared.node_name;
             AliasTarget::Unknown(format!(
@@ -39,20 +39,20 @@ impl AliasProbe {
             state.node_checks().collect()
         } else {
             match service.parse::<ServiceId>() {
-                Ok(id) if state.service(&id).is_some() => state.checks_deciding(&id),
+                Ok(id) if state.service(&id).is_some() => state.checks_affecting(&id),
                 _ => return unknown(),
             }
         };
         let others = checks.into_iter().filter(|local| {
             // Skip node-level aliases, which would otherwise keep each other stuck in their current
             // status.
-            let alias = matches!(local.definition.mechanism, Mechanism::Alias { .. });
+            let alias = matches!(local.definition.mechanism, CheckKind::Alias { .. });
             local.check.id != self.id && !(alias && local.check.service_id.is_none())
         });
-        AliasTarget::Known(others.map(|local| follow(&local.check)).collect())
+        AliasTarget::Known(others.map(|local| to_aliased_check(&local.check)).collect())
     }
 
-    async fn look_there(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
+    async fn look_up_remote(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
         let unknown = |what: String| Ok(AliasTarget::Unknown(what));
         let Ok(name) = node.parse::<NodeName>() else {
             return unknown(format!("{node:?} is not a valid node name"));
@@ -61,7 +61,10 @@ impl AliasProbe {
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        let state = self.api.excerpt(&context, Excerpt::Checks(&name)).await;
+        let state = self
+            .api
+            .fetch_catalog(&context, CatalogSubset::Checks(&name))
+            .await;
         let state = state.map_err(|error| error.to_string())?;
         let Some(entry) = state.catalog.node(&name) else {
             return unknown(format!("Node {node} is not in the catalog"));
@@ -69,7 +72,9 @@ impl AliasProbe {
         let of_node = entry.node_checks();
         if service.is_empty() {
             return Ok(AliasTarget::Known(
-                of_node.map(|found| follow(&found.check)).collect(),
+                of_node
+                    .map(|found| to_aliased_check(&found.check))
+                    .collect(),
             ));
         }
         let instance = service.parse().ok().and_then(|id| entry.instance(&id));
@@ -80,13 +85,13 @@ impl AliasProbe {
         };
         let checks = instance.checks.iter().chain(of_node);
         Ok(AliasTarget::Known(
-            checks.map(|found| follow(&found.check)).collect(),
+            checks.map(|found| to_aliased_check(&found.check)).collect(),
         ))
     }
 }
 
-fn follow(check: &Check) -> FollowedCheck {
-    FollowedCheck {
+fn to_aliased_check(check: &Check) -> AliasedCheck {
+    AliasedCheck {
         name: check.name.clone(),
         status: check.status,
         output: check.output.clone(),

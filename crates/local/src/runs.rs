@@ -15,23 +15,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use herald_api::Api;
 use herald_base::clock;
-use herald_base::metrics::figures;
+use herald_base::metrics::metrics;
 use herald_base::task::Tasks;
-use herald_health::{Mechanism, Report, Runner};
+use herald_health::{CheckKind, CheckResult, CheckRunner};
 use herald_types::CheckId;
 
 use super::definition::CheckDefinition;
 use super::probe::AliasProbe;
-use super::turns::{Start, Weight};
+use super::scheduler::{RunClass, RunJob};
 use super::{Limits, Shared};
 
-figures! {
+metrics! {
     /// Metrics of check runs.
-    pub(super) struct Counts {
+    pub(super) struct CheckRunMetrics {
         in_flight: Gauge = "check_runs_in_flight", "Runs of checks in flight";
         runs: Counter[kind, result] = "check_runs", "Runs of checks by type and result";
         // From 1 ms to 16 s.
-        lateness: Histogram = "check_lateness_seconds",
+        start_delay: Histogram = "check_lateness_seconds",
             "Delay between the scheduled and the actual start of a check run",
             Histogram::new(exponential_buckets(0.001, 2.0, 15));
     }
@@ -39,112 +39,114 @@ figures! {
 
 /// Starts check runs when they are due.
 #[derive(Clone)]
-pub(super) struct Runs {
+pub(super) struct RunDispatcher {
     pub(super) shared: Arc<Shared>,
     pub(super) api: Api,
-    pub(super) runner: Arc<Runner>,
+    pub(super) runner: Arc<CheckRunner>,
     pub(super) tasks: Tasks,
-    pub(super) counts: Counts,
+    pub(super) metrics: CheckRunMetrics,
 }
 
-impl Runs {
+impl RunDispatcher {
     /// Spawns the dispatch task of each run class.
     pub(super) fn start(self, limits: &Limits) {
-        let all = Arc::new(Semaphore::new(limits.runs_max));
-        for (weight, places) in [
-            (Weight::Light, limits.runs_max),
-            (Weight::Heavy, limits.programs_max),
+        let all = Arc::new(Semaphore::new(limits.max_runs));
+        for (class, permits) in [
+            (RunClass::Light, limits.max_runs),
+            (RunClass::Heavy, limits.max_programs),
         ] {
-            let own = Arc::new(Semaphore::new(places));
+            let own = Arc::new(Semaphore::new(permits));
             let runs = self.clone();
             let all = Arc::clone(&all);
             self.tasks
-                .spawn(async move { runs.serve(weight, &own, &all).await });
+                .spawn(async move { runs.dispatch(class, &own, &all).await });
         }
     }
 
-    async fn serve(&self, weight: Weight, own: &Arc<Semaphore>, all: &Arc<Semaphore>) {
+    async fn dispatch(&self, class: RunClass, own: &Arc<Semaphore>, all: &Arc<Semaphore>) {
         loop {
-            let place = take_place(own).await;
-            let start = self.next(weight).await;
-            let places = (place, take_place(all).await);
-            let landing = RunGuard::new(self, &start);
+            let permit = acquire_permit(own).await;
+            let job = self.next_due(class).await;
+            let permits = (permit, acquire_permit(all).await);
+            let guard = RunGuard::new(self, &job);
             let runs = self.clone();
             self.tasks.spawn(async move {
-                runs.carry_out(start, landing).await;
-                drop(places);
+                runs.execute(job, guard).await;
+                drop(permits);
             });
         }
     }
 
-    async fn next(&self, weight: Weight) -> Start {
+    async fn next_due(&self, class: RunClass) -> RunJob {
         loop {
-            if let Some(start) = self.shared.core().take_turn(weight) {
-                return start;
+            if let Some(job) = self.shared.core().take_run(class) {
+                return job;
             }
-            self.shared.turn_wake(weight).notified().await;
+            self.shared.dispatcher_wake(class).notified().await;
         }
     }
 
     /// Resolves a check that only specifies a path against its service's port and address, or else
     /// the node's address.
-    fn at_service(&self, definition: &CheckDefinition) -> Option<Mechanism> {
+    fn resolve_against_service(&self, definition: &CheckDefinition) -> Option<CheckKind> {
         let state = self.shared.published.load();
         let service = state.service(definition.service_id.as_ref()?)?;
         let node = self.shared.node.load();
         let address = Some(&service.address).filter(|address| !address.is_none());
         let address = address.unwrap_or(&node.address);
-        definition.mechanism.at(&address.to_string(), service.port)
+        definition
+            .mechanism
+            .resolve_path(&address.to_string(), service.port)
     }
 
-    async fn carry_out(&self, start: Start, mut landing: RunGuard) {
-        let Start {
-            turn,
+    async fn execute(&self, job: RunJob, mut guard: RunGuard) {
+        let RunJob {
+            run: scheduled,
             definition,
-            octets_max,
-        } = start;
-        let late = clock::now().saturating_duration_since(turn.due);
-        self.counts.lateness.observe(late.as_secs_f64());
+            max_output_bytes: max_bytes,
+        } = job;
+        let delay = clock::now().saturating_duration_since(scheduled.due);
+        self.metrics.start_delay.observe(delay.as_secs_f64());
         let probe = AliasProbe {
             shared: Arc::clone(&self.shared),
             api: self.api.clone(),
-            id: turn.id,
+            id: scheduled.id,
         };
-        let own = self.at_service(&definition);
+        let own = self.resolve_against_service(&definition);
         let mechanism = own.as_ref().unwrap_or(&definition.mechanism);
-        let run = self.runner.run(mechanism, octets_max, &probe);
+        let run = self.runner.run(mechanism, max_bytes, &probe);
         let report = tokio::select! {
             report = run => Some(report),
-            () = turn.stop.cancelled() => None,
+            () = scheduled.stop.cancelled() => None,
         };
-        landing.report = report;
+        guard.report = report;
     }
 }
 
-async fn take_place(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    let place = Arc::clone(semaphore).acquire_owned().await;
-    place.expect("nobody closes the semaphore")
+async fn acquire_permit(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    let permit = Arc::clone(semaphore).acquire_owned().await;
+    permit.expect("nobody closes the semaphore")
 }
 
 /// Reports the result of a run to the core when dropped, however the run ended.
 struct RunGuard {
     shared: Arc<Shared>,
-    counts: Counts,
+    metrics: CheckRunMetrics,
     id: CheckId,
     number: u64,
     kind: &'static str,
-    report: Option<Report>,
+    report: Option<CheckResult>,
 }
 
 impl RunGuard {
-    fn new(runs: &Runs, start: &Start) -> Self {
-        runs.counts.in_flight.inc();
+    fn new(runs: &RunDispatcher, job: &RunJob) -> Self {
+        runs.metrics.in_flight.inc();
         Self {
             shared: Arc::clone(&runs.shared),
-            counts: runs.counts.clone(),
-            id: start.turn.id.clone(),
-            number: start.turn.number,
-            kind: start.definition.mechanism.check_type().as_str(),
+            metrics: runs.metrics.clone(),
+            id: job.run.id.clone(),
+            number: job.run.number,
+            kind: job.definition.mechanism.check_type().as_str(),
             report: None,
         }
     }
@@ -152,12 +154,12 @@ impl RunGuard {
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
-        self.counts.in_flight.dec();
+        self.metrics.in_flight.dec();
         let report = self.report.take();
         let result = report.as_ref().map_or("abandoned", |it| it.status.as_str());
-        self.counts.runs.with([self.kind, result]).inc();
+        self.metrics.runs.with([self.kind, result]).inc();
         let (id, number) = (&self.id, self.number);
         self.shared
-            .change(|core, now| core.end_run(now, id, number, report));
+            .change(|core, now| core.finish_run(now, id, number, report));
     }
 }

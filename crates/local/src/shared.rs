@@ -15,9 +15,9 @@ use herald_types::{Node, NodeName};
 
 use super::config::Config;
 use super::core::Core;
-use super::gauges::Gauges;
+use super::metrics::LocalMetrics;
+use super::scheduler::RunClass;
 use super::state::LocalState;
-use super::turns::Weight;
 
 /// The core behind its lock, and the signals that wake each task.
 #[derive(Debug)]
@@ -26,9 +26,9 @@ pub(super) struct Shared {
     pub(super) published: ArcSwap<LocalState>,
     pub(super) node: ArcSwap<Node>,
     pub(super) node_name: NodeName,
-    pub(super) acknowledge_wait: Duration,
+    pub(super) ack_timeout: Duration,
     pub(super) sync_wake: Notify,
-    pub(super) keep_wake: Notify,
+    pub(super) journal_wake: Notify,
     pub(super) report_wake: Notify,
     pub(super) servers_wake: Notify,
     timer_wake: Notify,
@@ -37,10 +37,10 @@ pub(super) struct Shared {
     /// The generation up to which the catalog has been synced.
     pub(super) synced: watch::Sender<u64>,
     /// The number of check state changes that have been persisted.
-    pub(super) noted: watch::Sender<u64>,
+    pub(super) persisted_states: watch::Sender<u64>,
     /// Counts changes of services.
     pub(super) services_changed: watch::Sender<u64>,
-    gauges: Gauges,
+    metrics: LocalMetrics,
 }
 
 impl Shared {
@@ -55,18 +55,18 @@ impl Shared {
             published: ArcSwap::default(),
             node_name: config.node.name.clone(),
             node: ArcSwap::from_pointee(config.node.clone()),
-            acknowledge_wait: config.sync.acknowledge_wait,
+            ack_timeout: config.sync.ack_timeout,
             sync_wake: Notify::new(),
-            keep_wake: Notify::new(),
+            journal_wake: Notify::new(),
             report_wake: Notify::new(),
             servers_wake: Notify::new(),
             timer_wake: Notify::new(),
             light_wake: Notify::new(),
             heavy_wake: Notify::new(),
             synced: watch::Sender::new(0),
-            noted: watch::Sender::new(0),
+            persisted_states: watch::Sender::new(0),
             services_changed: watch::Sender::new(0),
-            gauges: Gauges::new(metrics),
+            metrics: LocalMetrics::new(metrics),
         }
     }
 
@@ -81,39 +81,39 @@ impl Shared {
         change: impl FnOnce(&mut Core, Instant) -> T,
     ) -> (T, Option<u64>) {
         let mut core = self.core();
-        let (generation, next) = (core.generation(), core.next());
+        let (generation, next) = (core.generation(), core.next_deadline());
         let result = change(&mut core, clock::now());
         self.publish(&mut core);
-        if core.next() != next {
+        if core.next_deadline() != next {
             self.timer_wake.notify_one();
         }
-        for weight in [Weight::Light, Weight::Heavy] {
-            if core.has_turns(weight) {
-                self.turn_wake(weight).notify_one();
+        for class in [RunClass::Light, RunClass::Heavy] {
+            if core.has_queued_runs(class) {
+                self.dispatcher_wake(class).notify_one();
             }
         }
-        if core.has_changes() {
-            self.keep_wake.notify_one();
+        if core.has_unsaved_changes() {
+            self.journal_wake.notify_one();
         }
-        let told = core.generation();
+        let new_generation = core.generation();
         drop(core);
-        if told == generation {
+        if new_generation == generation {
             return (result, None);
         }
         self.sync_wake.notify_one();
-        (result, Some(told))
+        (result, Some(new_generation))
     }
 
     /// Returns the signal that wakes the dispatcher of a run class.
-    pub(super) fn turn_wake(&self, weight: Weight) -> &Notify {
-        match weight {
-            Weight::Light => &self.light_wake,
-            Weight::Heavy => &self.heavy_wake,
+    pub(super) fn dispatcher_wake(&self, class: RunClass) -> &Notify {
+        match class {
+            RunClass::Light => &self.light_wake,
+            RunClass::Heavy => &self.heavy_wake,
         }
     }
 
     pub(super) fn publish(&self, core: &mut Core) {
-        self.gauges.show(core);
+        self.metrics.update(core);
         let (new, old) = (core.state(), self.published.load());
         // The maps are persistent, so comparing pointers is enough to detect a change.
         let services_differ = !new.services.ptr_eq(&old.services);
@@ -126,9 +126,9 @@ impl Shared {
     }
 
     /// Ticks the core whenever one of its deadlines is reached.
-    pub(super) async fn keep_time(&self) {
+    pub(super) async fn run_timer(&self) {
         loop {
-            let next = self.core().next();
+            let next = self.core().next_deadline();
             tokio::select! {
                 () = self.timer_wake.notified() => {}
                 () = sleep_until(next) => drop(self.change(Core::tick)),

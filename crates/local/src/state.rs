@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use herald_health::Report;
+use herald_health::CheckResult;
 use herald_types::{Check, CheckId, Service, ServiceId, ServiceName, Status};
 
 use super::definition::CheckDefinition;
@@ -15,7 +15,7 @@ pub struct LocalState {
     pub(super) services: OrdMap<ServiceId, Arc<Service>>,
     pub(super) checks: OrdMap<CheckId, Arc<LocalCheck>>,
     /// Check IDs by service, with node checks under `None`.
-    owned: OrdMap<Option<ServiceId>, OrdSet<CheckId>>,
+    checks_by_service: OrdMap<Option<ServiceId>, OrdSet<CheckId>>,
     /// Number of checks by status.
     by_status: [usize; 3],
 }
@@ -80,9 +80,9 @@ impl LocalState {
     }
 
     /// Returns the checks that determine a service's health, its own and the node's, in ID order.
-    pub fn checks_deciding(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
-        let own = self.owned.get(&Some(service.clone()));
-        let node = self.owned.get(&None);
+    pub fn checks_affecting(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
+        let own = self.checks_by_service.get(&Some(service.clone()));
+        let node = self.checks_by_service.get(&None);
         let mut ids: Vec<_> = own.into_iter().chain(node).flatten().collect();
         ids.sort();
         ids.into_iter()
@@ -92,7 +92,7 @@ impl LocalState {
 
     /// Iterates over the node's own checks in ID order.
     pub fn node_checks(&self) -> impl Iterator<Item = &Arc<LocalCheck>> {
-        let ids = self.owned.get(&None).into_iter().flatten();
+        let ids = self.checks_by_service.get(&None).into_iter().flatten();
         ids.filter_map(|id| self.checks.get(id))
     }
 
@@ -108,7 +108,7 @@ impl LocalState {
 
     /// Returns the worst health among the checks of a service and of the node.
     pub fn health(&self, service: &ServiceId) -> Health {
-        self.checks_deciding(service)
+        self.checks_affecting(service)
             .into_iter()
             .map(|local| match local.check.status {
                 _ if local.check.is_maintenance() => Health::Maintenance,
@@ -122,14 +122,14 @@ impl LocalState {
 
     /// Returns the IDs of a service's checks.
     pub(super) fn checks_of(&self, service: &ServiceId) -> Vec<CheckId> {
-        let own = self.owned.get(&Some(service.clone()));
+        let own = self.checks_by_service.get(&Some(service.clone()));
         own.into_iter().flatten().cloned().collect()
     }
 
     pub(super) fn put_check(&mut self, local: Arc<LocalCheck>) {
         let id = local.check.id.clone();
         self.remove_check(&id);
-        self.owned
+        self.checks_by_service
             .entry(local.check.service_id.clone())
             .or_default()
             .insert(id.clone());
@@ -138,7 +138,7 @@ impl LocalState {
     }
 
     /// Stores the result of a check, if the check exists.
-    pub(super) fn put_report(&mut self, id: &CheckId, report: Report) {
+    pub(super) fn put_report(&mut self, id: &CheckId, report: CheckResult) {
         let Some(local) = self.checks.get_mut(id) else {
             return;
         };
@@ -155,10 +155,10 @@ impl LocalState {
         };
         *self.count_mut(local.check.status) -= 1;
         let owner = &local.check.service_id;
-        if let Some(own) = self.owned.get_mut(owner) {
+        if let Some(own) = self.checks_by_service.get_mut(owner) {
             own.remove(id);
             if own.is_empty() {
-                self.owned.remove(owner);
+                self.checks_by_service.remove(owner);
             }
         }
     }

@@ -21,10 +21,10 @@ pub enum StartError {
 pub enum ChangeError {
     /// This server is not the leader.
     #[error("this server is not the leader")]
-    NotLeading,
+    NotLeader,
     /// Another change is in progress.
     #[error("another membership change is in progress")]
-    UnderWay,
+    InProgress,
     /// The change failed for another reason.
     #[error("{0}")]
     Failed(String),
@@ -34,7 +34,7 @@ pub enum ChangeError {
 ///
 /// Sent between servers, so the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum FreshError {
+pub enum FreshnessError {
     /// There is no leader, or it did not respond in time.
     #[error("No cluster leader")]
     NoLeader,
@@ -65,10 +65,10 @@ pub enum ProposeError {
     #[error("No cluster leader")]
     NoLeader,
     /// The command is too large for one log entry. Nothing changed, and a retry would fail again.
-    #[error("write has {octets} octets, at most {limit} are taken at once")]
+    #[error("write has {bytes} octets, at most {limit} are taken at once")]
     TooLarge {
         /// The encoded size of the command, in bytes.
-        octets: usize,
+        bytes: usize,
         /// The maximum size, in bytes.
         limit: usize,
     },
@@ -78,7 +78,7 @@ pub enum ProposeError {
     #[error("No cluster leader: no room for writes on the disk of this server")]
     // A leader responds with `NoLeader` instead, so that the follower waits for a new one.
     #[serde(skip)]
-    NoRoom,
+    DiskFull,
     /// The queued writes use too much memory. Nothing changed; safe to retry after a delay.
     #[error("too many writes are waiting, at most {max_bytes} bytes may")]
     #[serde(skip)]

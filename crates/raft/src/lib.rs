@@ -43,15 +43,15 @@ use herald_rpc::ConnectionHandler;
 use herald_store::{Command, Outcome, Writer};
 use herald_types::{Consistency, Index, NodeId, RequestContext};
 
-pub use error::{ChangeError, FreshError, ProposeError, StartError};
+pub use error::{ChangeError, FreshnessError, ProposeError, StartError};
 #[cfg(fuzzing)]
 pub use log_store::reencode_entry;
 // For the log's benchmark.
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
-pub use proposer::APPLIED_HERE;
-pub use proposer::Bounds;
+pub use proposer::LOCAL_APPLY_TIMEOUT;
+pub use proposer::QueueLimits;
 pub use recover::{RecoverError, StoppedServer};
 #[cfg(fuzzing)]
 pub use snapshots::reencode_header;
@@ -61,17 +61,17 @@ pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
 keys! {
     /// When the log is compacted. A snapshot is also taken after 64 MiB of commands.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Compaction {
+    pub struct CompactionConfig {
         /// Number of log entries after which a server takes the next snapshot; 0 means the default.
-        entries: u64 = 65_536 => key_with("raft_snapshot_threshold", entry_count),
+        snapshot_threshold: u64 = 65_536 => key_with("raft_snapshot_threshold", parse_entry_count),
         /// Number of log entries retained after a snapshot, up to 64 MiB; 0 means the default. A
         /// follower that lags further behind is sent the snapshot.
-        kept: u64 = 10_240 => key_with("raft_trailing_logs", entry_count),
+        trailing_logs: u64 = 10_240 => key_with("raft_trailing_logs", parse_entry_count),
     }
 }
 
 /// Parses a number of entries. As in Consul, 0 means the default.
-fn entry_count(field: &mut Field<'_>) -> Option<u64> {
+fn parse_entry_count(field: &mut Field<'_>) -> Option<u64> {
     field.integer(0..=16_777_216).filter(|count| *count > 0)
 }
 
@@ -89,13 +89,13 @@ keys! {
         /// 400 to 800 ms. 6 to 10 stretch these times; 10 doubles them.
         multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
         /// When snapshots are taken, and how much of the log is retained.
-        compaction: Compaction => part(),
+        compaction: CompactionConfig => nested(),
         /// How long a request waits for the cluster to have a leader. A server that had a leader
         /// fails reads sooner: within 2 s of losing it.
-        hold: Duration = Duration::from_secs(7)
-            => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", time),
+        hold_timeout: Duration = Duration::from_secs(7)
+            => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", as_go_duration),
         /// Limits of the proposal queue.
-        bounds: Bounds,
+        queue_limits: QueueLimits,
         /// TLS for connections to other servers, if configured.
         tls: Option<Tls>,
     }
@@ -113,22 +113,22 @@ impl Config {
             },
             directory: None,
             multiplier: 1,
-            compaction: Compaction::default(),
-            hold: Duration::from_secs(7),
-            bounds: Bounds::default(),
+            compaction: CompactionConfig::default(),
+            hold_timeout: Duration::from_secs(7),
+            queue_limits: QueueLimits::default(),
             tls: None,
         }
     }
 }
 
 /// Server addresses from gossip, used as hints when a server is not at its address in the log.
-pub trait Peers: Send + Sync + 'static {
+pub trait AddressHints: Send + Sync + 'static {
     /// Returns the address that gossip has for the server, if any.
     fn address(&self, id: ServerId) -> Option<SocketAddr>;
 }
 
 /// No hints: only the addresses in the log are used.
-impl Peers for () {
+impl AddressHints for () {
     fn address(&self, _: ServerId) -> Option<SocketAddr> {
         None
     }
@@ -136,7 +136,7 @@ impl Peers for () {
 
 /// A change to the cluster's membership. Only the leader can make one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// Adds a server as a learner, without a vote.
     AddLearner(ServerId, Peer),
     /// Promotes learners to voters, in one step.
@@ -145,8 +145,8 @@ pub enum Change {
     Remove(BTreeSet<ServerId>),
     /// Updates the name or address of a server.
     Update(ServerId, Peer),
-    /// Completes an interrupted change. See [`Status::unsettled`].
-    Settle,
+    /// Completes an interrupted change. See [`Status::joint_consensus`].
+    LeaveJoint,
 }
 
 /// A handle to this server's Raft node. The node stops when the last clone is dropped.
@@ -167,32 +167,32 @@ pub struct Raft {
 pub async fn start(
     storage: Storage,
     writer: Writer,
-    peers: Arc<dyn Peers>,
+    hints: Arc<dyn AddressHints>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
-    let (cluster, known) = watch::channel(None);
+    let (cluster, cluster_rx) = watch::channel(None);
     let (id, tls) = (storage.config.id, storage.config.tls.clone());
-    let network = network::Network::new(id, known, peers, tls, metrics, tasks);
-    let asks: Arc<dyn peer::Asks> = Arc::new(network.ask());
-    let wires = (network, asks, cluster);
-    node::start(storage, writer, wires, metrics, tasks).await
+    let network = network::Network::new(id, cluster_rx, hints, tls, metrics, tasks);
+    let peer_client: Arc<dyn peer::PeerClient> = Arc::new(network.peer_client());
+    let transport = (network, peer_client, cluster);
+    node::start(storage, writer, transport, metrics, tasks).await
 }
 
 /// Starts a single-server cluster with an in-memory log. The server is the leader on return.
 ///
 /// # Panics
 /// A thread cannot be spawned.
-pub async fn alone(writer: Writer, metrics: &Metrics, tasks: &Tasks) -> Raft {
+pub async fn start_single_node(writer: Writer, metrics: &Metrics, tasks: &Tasks) -> Raft {
     let address = SocketAddr::from(([127, 0, 0, 1], 8300));
-    alone_at(address, writer, metrics, tasks).await
+    start_single_node_at(address, writer, metrics, tasks).await
 }
 
-/// Like [`alone`], with `address` as the server's advertised address.
+/// Like [`start_single_node`], with `address` as the server's advertised address.
 ///
 /// # Panics
 /// A thread cannot be spawned.
-pub async fn alone_at(
+pub async fn start_single_node_at(
     address: SocketAddr,
     writer: Writer,
     metrics: &Metrics,
@@ -223,7 +223,7 @@ impl Raft {
 
     /// Subscribes to the status. Changes to the last contact or to log indexes alone do not notify,
     /// except when the first entry is applied.
-    pub fn status_changed(&self) -> watch::Receiver<Arc<Status>> {
+    pub fn subscribe_status(&self) -> watch::Receiver<Arc<Status>> {
         self.status.clone()
     }
 
@@ -237,7 +237,7 @@ impl Raft {
         context: &RequestContext,
         command: Command,
     ) -> Result<Outcome, ProposeError> {
-        self.propose_with(context, command, ()).await
+        self.propose_with_guard(context, command, ()).await
     }
 
     /// Like [`Raft::propose`], but holds a guard until the command has an outcome, even if the
@@ -245,27 +245,27 @@ impl Raft {
     ///
     /// # Errors
     /// As [`Raft::propose`].
-    pub async fn propose_with(
+    pub async fn propose_with_guard(
         &self,
         context: &RequestContext,
         command: Command,
-        held: impl Send + 'static,
+        guard: impl Send + 'static,
     ) -> Result<Outcome, ProposeError> {
         let proposer = self.proposer.clone();
-        let limit = context.deadline.unwrap_or(self.node.core.deadline);
+        let limit = context.deadline.unwrap_or(self.node.core.write_timeout);
         let context = context.clone();
-        let begun = Arc::new(AtomicBool::new(false));
-        let begins = Arc::clone(&begun);
+        let started = Arc::new(AtomicBool::new(false));
+        let started_flag = Arc::clone(&started);
         let outcome = async move {
-            begins.store(true, Ordering::Relaxed);
+            started_flag.store(true, Ordering::Relaxed);
             let outcome = proposer.propose(&context, command).await;
-            drop(held);
+            drop(guard);
             outcome
         };
-        let outcome = self.node.on_thread(outcome).await;
+        let outcome = self.node.run_on_raft_thread(outcome).await;
         outcome.unwrap_or_else(|| {
             // A proposal that was dropped part-way may already be in the log.
-            Err(if begun.load(Ordering::Relaxed) {
+            Err(if started.load(Ordering::Relaxed) {
                 ProposeError::Deadline { limit }
             } else {
                 ProposeError::NoLeader
@@ -275,13 +275,13 @@ impl Raft {
 
     /// Makes this server, while it is the leader, add a timestamp to commands whenever `rule`
     /// allows. Only the first call has any effect. Without a rule, commands have no timestamp.
-    pub fn stamp_commands_if(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
-        self.node.core.stamp_rule.get_or_init(|| Box::new(rule));
+    pub fn set_timestamp_rule(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
+        self.node.core.timestamp_rule.get_or_init(|| Box::new(rule));
     }
 
-    /// Returns whether the rule from [`Raft::stamp_commands_if`] currently allows timestamps.
-    pub fn stamps_commands(&self) -> bool {
-        self.node.core.stamps()
+    /// Returns whether the rule from [`Raft::set_timestamp_rule`] currently allows timestamps.
+    pub fn timestamps_enabled(&self) -> bool {
+        self.node.core.timestamps_enabled()
     }
 
     /// Waits until the local state is as fresh as `consistency` requires, and returns an index that
@@ -289,15 +289,18 @@ impl Raft {
     /// under its lease, and consistent reads with the leader after a majority has confirmed it.
     ///
     /// # Errors
-    /// [`FreshError`].
-    pub async fn fresh(&self, consistency: Consistency) -> Result<Index, FreshError> {
-        if let Some(index) = self.node.fresh_at_once(consistency).await {
+    /// [`FreshnessError`].
+    pub async fn wait_until_fresh(
+        &self,
+        consistency: Consistency,
+    ) -> Result<Index, FreshnessError> {
+        if let Some(index) = self.node.try_lease_read(consistency).await {
             return Ok(index);
         }
         let node = Arc::clone(&self.node);
-        let fresh = async move { node.fresh(consistency).await };
-        let fresh = self.node.on_thread(fresh).await;
-        fresh.unwrap_or(Err(FreshError::NoLeader))
+        let fresh = async move { node.wait_until_fresh(consistency).await };
+        let fresh = self.node.run_on_raft_thread(fresh).await;
+        fresh.unwrap_or(Err(FreshnessError::NoLeader))
     }
 
     /// Waits until [`Status::leader_lost`] is true.
@@ -311,8 +314,8 @@ impl Raft {
     /// [`ChangeError::Failed`].
     pub async fn bootstrap(&self, servers: BTreeMap<ServerId, Peer>) -> Result<(), ChangeError> {
         let node = Arc::clone(&self.node);
-        let found = async move { node.found(servers).await };
-        self.node.change_on_thread(found).await
+        let bootstrap = async move { node.bootstrap(servers).await };
+        self.node.run_change(bootstrap).await
     }
 
     /// Returns whether the server at `address` already belongs to a cluster.
@@ -320,7 +323,7 @@ impl Raft {
     /// # Errors
     /// The server is unreachable or does not respond.
     pub async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {
-        self.node.core.asks.is_in_cluster(address).await
+        self.node.core.peer_client.is_in_cluster(address).await
     }
 
     /// Requests the identity of the server at `address`, without revealing this server's cluster
@@ -329,7 +332,7 @@ impl Raft {
     /// # Errors
     /// The server is unreachable or does not respond, or a different server is at that address.
     pub async fn identify(&self, id: ServerId, address: SocketAddr) -> std::io::Result<Identity> {
-        self.node.core.asks.identify(id, address).await
+        self.node.core.peer_client.identify(id, address).await
     }
 
     /// Changes the membership and returns once the change is committed. A new learner may not have
@@ -337,8 +340,8 @@ impl Raft {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub async fn change(&self, change: Change) -> Result<(), ChangeError> {
-        self.node.change(change).await
+    pub async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
+        self.node.change_membership(change).await
     }
 
     /// Returns the leader's contact with each other server. Empty if this server is not the leader.
@@ -355,9 +358,11 @@ impl Raft {
     /// at most. Returns whether this server is no longer the leader.
     pub async fn step_down(&self) -> bool {
         let core = self.node.core.clone();
-        let moved = self.node.on_thread(async move { core.step_down().await });
+        let stepped_down = self
+            .node
+            .run_on_raft_thread(async move { core.step_down().await });
         // A stopped server is not the leader.
-        moved.await.unwrap_or(true)
+        stepped_down.await.unwrap_or(true)
     }
 
     /// Returns the handler for connections from other servers (protocol byte 0x48).

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
-use super::snapshots::{Image, PartialSnapshot};
+use super::snapshots::{PartialSnapshot, SnapshotImage};
 use super::types::{
-    AppendRequest, AppendResponse, Newest, Peer, ServerId, SnapshotMeta, SnapshotResponse,
+    AppendRequest, AppendResponse, LogPosition, Peer, ServerId, SnapshotMeta, SnapshotResponse,
     TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
 };
-use super::{FreshError, Identity, ProposeError};
+use super::{FreshnessError, Identity, ProposeError};
 
 /// A failure of the node itself: it has stopped, or its storage failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +25,7 @@ pub(super) struct NodeFailure(pub(super) String);
 
 /// A server's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Introduction {
+pub(super) struct ServerInfo {
     /// The server's name and address.
     pub(super) peer: Peer,
     /// Whether the server is about to leave its cluster permanently.
@@ -34,55 +34,59 @@ pub(super) struct Introduction {
 
 /// Handles requests from other servers.
 #[async_trait]
-pub(super) trait Answers: Send + Sync + 'static {
+pub(super) trait PeerService: Send + Sync + 'static {
     /// Handles entries or a heartbeat from the leader.
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure>;
 
     /// Handles a candidate's vote request, or its pre-vote request if the flag is set.
-    async fn vote(&self, request: VoteRequest, before: bool) -> Result<VoteResponse, NodeFailure>;
+    async fn vote(&self, request: VoteRequest, pre_vote: bool)
+    -> Result<VoteResponse, NodeFailure>;
 
     /// Creates the buffer for a snapshot being received from `from`. If `from` is the known leader,
     /// an unfinished snapshot from another sender is discarded.
     ///
     /// # Errors
     /// There is no space, or another snapshot is already being received.
-    fn incoming(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure>;
+    fn begin_snapshot(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure>;
 
     /// Installs a snapshot that has been received completely.
-    async fn install(
+    async fn install_snapshot(
         &self,
         vote: Vote,
         meta: SnapshotMeta,
-        image: Image,
+        image: SnapshotImage,
     ) -> Result<SnapshotResponse, NodeFailure>;
 
     /// Handles a leadership transfer.
-    async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeFailure>;
+    async fn transfer_leadership(
+        &self,
+        request: TransferRequest,
+    ) -> Result<TransferResponse, NodeFailure>;
 
     /// Proposes encoded commands forwarded by a follower, in order. Returns one result per command.
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>>;
 
     /// Returns the index that a follower must apply before it serves a read.
-    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError>;
+    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError>;
 
     /// Returns this server's cluster id, or `None` before it has joined a cluster.
-    fn cluster(&self) -> Option<u128>;
+    fn cluster_id(&self) -> Option<u128>;
 
     /// Joins the cluster whose leader has sent this server part of its log.
     ///
     /// # Errors
     /// This server belongs to another cluster, or cannot persist the id.
-    async fn enter(&self, cluster: u128) -> Result<(), NodeFailure>;
+    async fn join_cluster(&self, cluster: u128) -> Result<(), NodeFailure>;
 
     /// Returns whether this server has a log, and so belongs to a cluster. Having voted is not
     /// enough.
     fn is_initialized(&self) -> bool;
 
     /// Returns this server's description of itself.
-    fn introduction(&self) -> Introduction;
+    fn server_info(&self) -> ServerInfo;
 
     /// Returns this server's current term and last log index.
-    fn newest(&self) -> Newest;
+    fn log_position(&self) -> LogPosition;
 
     /// Returns whether another server of the cluster has this address.
     fn is_member(&self, address: IpAddr) -> bool;
@@ -90,7 +94,7 @@ pub(super) trait Answers: Send + Sync + 'static {
 
 /// Failure to get a response from another server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum AskError {
+pub(super) enum PeerError {
     /// The request was not sent, so it had no effect.
     #[error("{0}")]
     NotSent(String),
@@ -99,16 +103,16 @@ pub(super) enum AskError {
     Unknown(String),
 }
 
-/// Sends requests to other servers: the client side of the non-openraft methods of [`Answers`].
+/// Sends requests to other servers: the client side of the non-openraft methods of [`PeerService`].
 #[async_trait]
-pub(super) trait Asks: Send + Sync + 'static {
+pub(super) trait PeerClient: Send + Sync + 'static {
     /// Forwards commands to the presumed leader. Returns one result per command.
     async fn propose(
         &self,
         leader: ServerId,
         address: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError>;
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError>;
 
     /// Requests the index that must be applied before a read is served.
     async fn read_index(
@@ -116,7 +120,7 @@ pub(super) trait Asks: Send + Sync + 'static {
         leader: ServerId,
         address: SocketAddr,
         consistency: Consistency,
-    ) -> Result<Result<Index, FreshError>, AskError>;
+    ) -> Result<Result<Index, FreshnessError>, PeerError>;
 
     /// Returns whether the server at `address` belongs to a cluster.
     async fn is_in_cluster(&self, address: SocketAddr) -> io::Result<bool>;

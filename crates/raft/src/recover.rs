@@ -23,16 +23,16 @@ use openraft::{EntryPayload, Membership};
 
 use herald_base::task::Tasks;
 
-use super::core::recall::forget_lack;
+use super::core::vote_guard::clear_marker;
 use super::log_store::{LogStore, OpenError};
-use super::snapshots::Kept;
+use super::snapshots::SnapshotStore;
 use super::status::Server;
 use super::types::{Entry, LogId, Peer, ServerId, Vote};
 
 /// Maximum wait for the log to close.
-const END: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on the number of directories that have been moved aside.
-const ASIDE_MAX: u32 = 1_000;
+const MAX_OLD_DIRECTORIES: u32 = 1_000;
 
 /// Failure to recover a log. Nothing changed, unless the disk failed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum RecoverError {
     Open(String),
     /// The log does not list its own server as a member.
     #[error("this server was never told who is in its cluster, so it has nothing to go on with")]
-    Stranger,
+    NoMembership,
     /// The server to keep is not a member of this cluster. Nothing was changed.
     #[error("no server {0} is in this server's cluster: nothing was changed")]
     Unknown(ServerId),
@@ -73,17 +73,17 @@ impl StoppedServer {
     /// # Errors
     /// [`RecoverError`].
     pub async fn open(directory: &Path) -> Result<Self, RecoverError> {
-        if !LogStore::is_in(directory)? {
+        if !LogStore::exists_in(directory)? {
             return Err(RecoverError::Missing(directory.to_owned()));
         }
-        let refused = |error| match error {
+        let open_error = |error| match error {
             OpenError::InUse { .. } => RecoverError::Running(directory.to_owned()),
             error => RecoverError::Open(error.to_string()),
         };
         let tasks = Tasks::new();
-        let log = LogStore::open(Some(directory), &tasks).map_err(refused)?;
-        let id = log.owner().ok_or(RecoverError::Stranger)?;
-        let servers = servers(&log, directory).await?;
+        let log = LogStore::open(Some(directory), &tasks).map_err(open_error)?;
+        let id = log.owner().ok_or(RecoverError::NoMembership)?;
+        let servers = read_membership(&log, directory).await?;
         Ok(Self {
             directory: directory.to_owned(),
             log,
@@ -104,21 +104,21 @@ impl StoppedServer {
     }
 
     /// Returns the term and index of the last entry, which show which server is most up to date.
-    pub fn last(&self) -> (u64, u64) {
-        let last = self.log.last();
+    pub fn last_term_and_index(&self) -> (u64, u64) {
+        let last = self.log.last_log_id();
         last.map_or((0, 0), |last| (last.leader_id.term, last.index))
     }
 
     /// Makes this server the only member of a new cluster, keeping its whole log.
     ///
     /// # Errors
-    /// [`RecoverError::Stranger`] or [`RecoverError::Io`]. The latter is safe to retry.
-    pub async fn go_on_alone(&mut self) -> Result<Peer, RecoverError> {
+    /// [`RecoverError::NoMembership`] or [`RecoverError::Io`]. The latter is safe to retry.
+    pub async fn force_new_cluster(&mut self) -> Result<Peer, RecoverError> {
         let own = self.servers.iter().find(|server| server.id == self.id);
-        let peer = own.ok_or(RecoverError::Stranger)?.peer.clone();
-        let last = self.log.last().ok_or(RecoverError::Stranger)?;
-        let voted = self.log.read_vote().await?;
-        let term = voted.map_or(0, |vote| vote.leader_id.term);
+        let peer = own.ok_or(RecoverError::NoMembership)?.peer.clone();
+        let last = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
+        let last_vote = self.log.read_vote().await?;
+        let term = last_vote.map_or(0, |vote| vote.leader_id.term);
         let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
         let servers = Membership::new(
             vec![[self.id].into()],
@@ -126,7 +126,7 @@ impl StoppedServer {
         );
         // Write the new id first, so that the old cluster rejects this server even if recovery is
         // interrupted.
-        self.log.set_cluster(rand::random()).await?;
+        self.log.set_cluster_id(rand::random()).await?;
         self.log.save_vote(&vote).await?;
         let entry = Entry {
             log_id: LogId::new(vote.leader_id, last.index + 1),
@@ -134,7 +134,7 @@ impl StoppedServer {
         };
         self.log.append_durably(entry).await?;
         // Any missing entries are lost now, so the server may vote again.
-        forget_lack(&self.directory)?;
+        clear_marker(&self.directory)?;
         Ok(peer)
     }
 
@@ -142,32 +142,32 @@ impl StoppedServer {
     ///
     /// # Errors
     /// The directory cannot be renamed.
-    pub fn put_aside(&self) -> Result<PathBuf, RecoverError> {
-        for number in 1..ASIDE_MAX {
+    pub fn move_aside(&self) -> Result<PathBuf, RecoverError> {
+        for number in 1..MAX_OLD_DIRECTORIES {
             let aside = self.directory.with_extension(format!("old-{number}"));
             if !aside.try_exists()? {
                 std::fs::rename(&self.directory, &aside)?;
                 return Ok(aside);
             }
         }
-        let text = format!(
-            "{ASIDE_MAX} old logs already exist next to {}",
+        let message = format!(
+            "{MAX_OLD_DIRECTORIES} old logs already exist next to {}",
             self.directory.display()
         );
-        Err(io::Error::other(text).into())
+        Err(io::Error::other(message).into())
     }
 
     /// Closes the log, so that the server can start.
     pub async fn close(self) {
-        self.log.end();
+        self.log.close();
         drop(self.log);
-        self.tasks.stop(END).await;
+        self.tasks.stop(CLOSE_TIMEOUT).await;
     }
 }
 
 /// Returns the servers in the log's latest membership entry, or in the snapshot if the log has
 /// none.
-async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
+async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
     let mut log = log.clone();
     let mut entries = pin!(log.entries_stream(..).await);
     let mut newest = None;
@@ -177,10 +177,13 @@ async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, Recove
         }
     }
     if newest.is_none() {
-        let kept = Kept::open(Some(directory));
-        let (kept, _) = kept.map_err(|error| RecoverError::Open(error.to_string()))?;
-        let meta = kept.newest().map(|(meta, _)| meta);
+        let snapshots = SnapshotStore::open(Some(directory));
+        let (snapshots, _) = snapshots.map_err(|error| RecoverError::Open(error.to_string()))?;
+        let meta = snapshots.latest().map(|(meta, _)| meta);
         newest = meta.map(|meta| meta.last_membership.membership().clone());
     }
-    Ok(newest.as_ref().map(Server::all_of).unwrap_or_default())
+    Ok(newest
+        .as_ref()
+        .map(Server::from_membership)
+        .unwrap_or_default())
 }

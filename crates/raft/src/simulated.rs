@@ -24,24 +24,24 @@ use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
 use super::node::Node;
-use super::peer::{Answers, AskError, Asks, NodeFailure};
-use super::snapshots::Image;
+use super::peer::{NodeFailure, PeerClient, PeerError, PeerService};
+use super::snapshots::SnapshotImage;
 use super::types::{Peer, ServerId, Types};
-use super::{FreshError, Identity, ProposeError};
+use super::{FreshnessError, Identity, ProposeError};
 
 /// How long a caller waits for a response that was lost.
-const LOST: Duration = Duration::from_millis(150);
+const LOSS_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// The network of one test.
 #[derive(Clone)]
-pub(super) struct Simulated(Arc<Mutex<State>>);
+pub(super) struct SimulatedNetwork(Arc<Mutex<State>>);
 
 struct State {
-    random: StdRng,
+    rng: StdRng,
     /// Maximum delay of one message.
-    delay: Duration,
+    max_delay: Duration,
     /// Messages lost per thousand.
-    lost: u32,
+    loss_per_mille: u32,
     /// The (from, to) pairs between which nothing is delivered.
     cut: BTreeSet<(ServerId, ServerId)>,
     servers: BTreeMap<ServerId, Weak<Node>>,
@@ -50,17 +50,17 @@ struct State {
 }
 
 /// The fate of one message.
-struct Passage {
+struct Delivery {
     delay: Duration,
     arrives: bool,
 }
 
-impl Simulated {
+impl SimulatedNetwork {
     pub(super) fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(State {
-            random: StdRng::seed_from_u64(seed),
-            delay: Duration::from_millis(2),
-            lost: 0,
+            rng: StdRng::seed_from_u64(seed),
+            max_delay: Duration::from_millis(2),
+            loss_per_mille: 0,
             cut: BTreeSet::new(),
             servers: BTreeMap::new(),
             snapshots: 0,
@@ -72,10 +72,10 @@ impl Simulated {
     }
 
     /// Returns the transport for server `id`.
-    pub(super) fn of(
+    pub(super) fn transport_for(
         &self,
         id: ServerId,
-    ) -> (Connection, Arc<dyn Asks>, watch::Sender<Option<u128>>) {
+    ) -> (Connection, Arc<dyn PeerClient>, watch::Sender<Option<u128>>) {
         let connection = Connection {
             network: self.clone(),
             from: id,
@@ -92,9 +92,9 @@ impl Simulated {
     }
 
     /// Drops `lost` messages per thousand, and delays the rest by up to `delay`.
-    pub(super) fn disturb(&self, lost: u32, delay: Duration) {
+    pub(super) fn set_faults(&self, lost: u32, delay: Duration) {
         let mut state = self.state();
-        (state.lost, state.delay) = (lost, delay);
+        (state.loss_per_mille, state.max_delay) = (lost, delay);
     }
 
     /// Drops all messages from `from` to `to`.
@@ -120,12 +120,12 @@ impl Simulated {
         self.state().snapshots
     }
 
-    fn pass(&self, from: ServerId, to: ServerId) -> Passage {
+    fn draw_delivery(&self, from: ServerId, to: ServerId) -> Delivery {
         let mut state = self.state();
-        let longest = u64::try_from(state.delay.as_micros()).unwrap();
-        let delay = Duration::from_micros(state.random.random_range(0..=longest));
-        let lost = state.random.random_range(0..1_000) < state.lost;
-        Passage {
+        let longest = u64::try_from(state.max_delay.as_micros()).unwrap();
+        let delay = Duration::from_micros(state.rng.random_range(0..=longest));
+        let lost = state.rng.random_range(0..1_000) < state.loss_per_mille;
+        Delivery {
             delay,
             arrives: !lost && !state.cut.contains(&(from, to)),
         }
@@ -133,11 +133,11 @@ impl Simulated {
 }
 
 /// Why there is no response.
-enum Lost {
+enum CallFailure {
     /// The request was lost.
-    There,
+    RequestLost,
     /// The response was lost.
-    Back,
+    ResponseLost,
     /// The other server failed.
     Failed(String),
 }
@@ -145,54 +145,57 @@ enum Lost {
 /// A one-way link from one server to another.
 #[derive(Clone)]
 pub(super) struct Connection {
-    network: Simulated,
+    network: SimulatedNetwork,
     from: ServerId,
     to: ServerId,
 }
 
 impl Connection {
-    fn towards(&self, to: ServerId) -> Self {
+    fn with_target(&self, to: ServerId) -> Self {
         Self { to, ..self.clone() }
     }
 
-    async fn call<T>(&self, ask: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, Lost> {
-        let passage = self.network.pass(self.from, self.to);
-        tokio::time::sleep(passage.delay).await;
+    async fn call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, CallFailure> {
+        let delivery = self.network.draw_delivery(self.from, self.to);
+        tokio::time::sleep(delivery.delay).await;
         let node = self.network.state().servers.get(&self.to).cloned();
         let node = node.and_then(|node| node.upgrade());
-        let Some(node) = node.filter(|_| passage.arrives) else {
-            tokio::time::sleep(LOST).await;
-            return Err(Lost::There);
+        let Some(node) = node.filter(|_| delivery.arrives) else {
+            tokio::time::sleep(LOSS_TIMEOUT).await;
+            return Err(CallFailure::RequestLost);
         };
-        let answer = ask(node).await;
-        let passage = self.network.pass(self.to, self.from);
-        tokio::time::sleep(passage.delay).await;
-        if !passage.arrives {
-            tokio::time::sleep(LOST).await;
-            return Err(Lost::Back);
+        let response = handle(node).await;
+        let delivery = self.network.draw_delivery(self.to, self.from);
+        tokio::time::sleep(delivery.delay).await;
+        if !delivery.arrives {
+            tokio::time::sleep(LOSS_TIMEOUT).await;
+            return Err(CallFailure::ResponseLost);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    async fn answered<T>(
+    async fn raft_call<T>(
         &self,
-        ask: impl AsyncFnOnce(Arc<Node>) -> Result<T, NodeFailure>,
+        handle: impl AsyncFnOnce(Arc<Node>) -> Result<T, NodeFailure>,
     ) -> Result<T, RPCError<Types>> {
-        let answer = self.call(ask).await;
-        let answer = answer.and_then(|answer| answer.map_err(|failed| Lost::Failed(failed.0)));
-        answer.map_err(|lost| match lost {
-            Lost::There | Lost::Back => {
+        let response = self.call(handle).await;
+        let response =
+            response.and_then(|response| response.map_err(|failed| CallFailure::Failed(failed.0)));
+        response.map_err(|lost| match lost {
+            CallFailure::RequestLost | CallFailure::ResponseLost => {
                 RPCError::Network(NetworkError::from_string("a message was lost"))
             }
-            Lost::Failed(text) => RPCError::Unreachable(Unreachable::from_string(text)),
+            CallFailure::Failed(message) => {
+                RPCError::Unreachable(Unreachable::from_string(message))
+            }
         })
     }
 
-    async fn asked<T>(&self, ask: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, AskError> {
-        self.call(ask).await.map_err(|lost| match lost {
-            Lost::There => AskError::NotSent("no connection".to_owned()),
-            Lost::Back => AskError::Unknown("no answer".to_owned()),
-            Lost::Failed(text) => AskError::Unknown(text),
+    async fn peer_call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, PeerError> {
+        self.call(handle).await.map_err(|lost| match lost {
+            CallFailure::RequestLost => PeerError::NotSent("no connection".to_owned()),
+            CallFailure::ResponseLost => PeerError::Unknown("no answer".to_owned()),
+            CallFailure::Failed(message) => PeerError::Unknown(message),
         })
     }
 }
@@ -201,19 +204,20 @@ impl RaftNetworkFactory<Types> for Connection {
     type Network = Self;
 
     async fn new_client(&mut self, target: ServerId, _: &Peer) -> Self {
-        self.towards(target)
+        self.with_target(target)
     }
 }
 
 impl RaftNetworkV2<Types> for Connection {
-    type SnapshotData = Image;
+    type SnapshotData = SnapshotImage;
 
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.answered(async |node| node.append(request).await).await
+        self.raft_call(async |node| node.append(request).await)
+            .await
     }
 
     async fn vote(
@@ -221,7 +225,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.answered(async |node| node.vote(request, false).await)
+        self.raft_call(async |node| node.vote(request, false).await)
             .await
     }
 
@@ -230,24 +234,24 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.answered(async |node| node.vote(request, true).await)
+        self.raft_call(async |node| node.vote(request, true).await)
             .await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, Image>,
+        snapshot: SnapshotOf<Types, SnapshotImage>,
         _: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let network = self.network.clone();
-        let sent = self.answered(async move |node| {
-            let copied = copy(&node, vote.leader_id.node_id, &snapshot.snapshot);
+        let sent = self.raft_call(async move |node| {
+            let copied = copy_snapshot(&node, vote.leader_id.node_id, &snapshot.snapshot);
             let image = copied.map_err(|error| NodeFailure(error.to_string()))?;
-            let answer = node.install(vote, snapshot.meta, image).await?;
+            let response = node.install_snapshot(vote, snapshot.meta, image).await?;
             network.state().snapshots += 1;
-            Ok(answer)
+            Ok(response)
         });
         sent.await.map_err(StreamingError::from)
     }
@@ -257,29 +261,29 @@ impl RaftNetworkV2<Types> for Connection {
         request: TransferLeaderRequest<Types>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        self.answered(async |node| node.transfer(request).await)
+        self.raft_call(async |node| node.transfer_leadership(request).await)
             .await
     }
 }
 
-fn copy(node: &Node, from: ServerId, image: &Image) -> io::Result<Image> {
-    let mut incoming = node.incoming(from).map_err(io::Error::other)?;
+fn copy_snapshot(node: &Node, from: ServerId, image: &SnapshotImage) -> io::Result<SnapshotImage> {
+    let mut incoming = node.begin_snapshot(from).map_err(io::Error::other)?;
     io::copy(&mut image.open()?, &mut incoming)?;
     incoming.flush()?;
     incoming.finish()
 }
 
 #[async_trait]
-impl Asks for Connection {
+impl PeerClient for Connection {
     async fn propose(
         &self,
         leader: ServerId,
         _: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError> {
-        let connection = self.towards(leader);
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
+        let connection = self.with_target(leader);
         connection
-            .asked(async |node| node.propose(commands).await)
+            .peer_call(async |node| node.propose(commands).await)
             .await
     }
 
@@ -288,10 +292,10 @@ impl Asks for Connection {
         leader: ServerId,
         _: SocketAddr,
         consistency: Consistency,
-    ) -> Result<Result<Index, FreshError>, AskError> {
-        let connection = self.towards(leader);
+    ) -> Result<Result<Index, FreshnessError>, PeerError> {
+        let connection = self.with_target(leader);
         connection
-            .asked(async |node| Answers::read_index(&*node, consistency).await)
+            .peer_call(async |node| PeerService::read_index(&*node, consistency).await)
             .await
     }
 

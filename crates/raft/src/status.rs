@@ -23,7 +23,7 @@ pub struct Server {
 
 impl Server {
     /// Lists the servers of a membership, ordered by id.
-    pub(super) fn all_of(membership: &Membership<ServerId, Peer>) -> Vec<Self> {
+    pub(super) fn from_membership(membership: &Membership<ServerId, Peer>) -> Vec<Self> {
         let voters: Vec<_> = membership.voter_ids().collect();
         let server = |(id, peer): (&ServerId, &Peer)| Self {
             id: *id,
@@ -65,15 +65,15 @@ pub struct Status {
     pub leader_lost: bool,
     /// When this server last heard from a leader or, as the leader, from a majority. `None` if it
     /// never has.
-    pub heard: Option<Instant>,
+    pub last_heard: Option<Instant>,
     /// The servers in the latest known membership; empty before bootstrap.
     pub servers: Vec<Server>,
     /// Whether the cluster is in joint consensus, needing majorities of both the old and the new
     /// voters. It stays so if the leader failed in the middle of a change.
-    pub unsettled: bool,
+    pub joint_consensus: bool,
     /// Whether this server may be missing entries that it once had, because its log was removed or
     /// it is new.
-    pub lacking: bool,
+    pub log_incomplete: bool,
     /// The index of the last log entry.
     pub last_log: Index,
     /// The commit index, as far as this server knows.
@@ -88,12 +88,14 @@ impl Status {
     pub fn last_contact(&self, now: Instant) -> Option<Duration> {
         match self.role {
             Role::Leader => Some(Duration::ZERO),
-            _ => self.heard.map(|then| now.saturating_duration_since(then)),
+            _ => self
+                .last_heard
+                .map(|then| now.saturating_duration_since(then)),
         }
     }
 
     /// Returns whether this server is the leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
 
@@ -103,8 +105,8 @@ impl Status {
     pub fn has_state(&self, own: ServerId) -> bool {
         let in_cluster =
             |server: &Server| server.id == own && (server.voter || self.applied >= self.committed);
-        let has_log = !self.lacking && self.applied > Index::ZERO;
-        self.leads() || (has_log && self.servers.iter().any(in_cluster))
+        let has_log = !self.log_incomplete && self.applied > Index::ZERO;
+        self.is_leader() || (has_log && self.servers.iter().any(in_cluster))
     }
 
     /// Returns whether this server belongs to a cluster, and so must never bootstrap another.

@@ -15,7 +15,7 @@ openraft::declare_raft_types!(
     /// The openraft type configuration.
     pub Types:
         D = Proposal,
-        R = Reply,
+        R = ApplyResult,
         NodeId = ServerId,
         Node = Peer,
 );
@@ -68,9 +68,9 @@ pub struct Peer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contact {
     /// Whether the server is currently responding.
-    pub answers: bool,
+    pub responsive: bool,
     /// Time since its last response; `None` before the first.
-    pub silent: Option<Duration>,
+    pub since_response: Option<Duration>,
     /// The highest index known to be replicated to it; `None` if not known yet.
     pub matched: Option<Index>,
 }
@@ -81,7 +81,7 @@ pub struct Identity {
     /// The server's name and address.
     pub peer: Peer,
     /// How the server relates to this server's cluster.
-    pub standing: ClusterRelation,
+    pub relation: ClusterRelation,
     /// Whether the server is about to leave its cluster permanently.
     pub leaving: bool,
 }
@@ -91,14 +91,14 @@ pub struct Identity {
 pub enum ClusterRelation {
     /// It has proved that it is in the same cluster. Only then is the rest of its identity
     /// authenticated.
-    Proven,
+    SameCluster,
     /// It is in no cluster.
-    Free,
+    NoCluster,
     /// It is in another cluster, or cannot prove that it is in this one.
-    Foreign,
+    OtherCluster,
 }
 
-/// An encoded command (`store::stored`). It is encoded once, and the same bytes go on the wire and
+/// An encoded command (`store::read_local`). It is encoded once, and the same bytes go on the wire and
 /// on every server's disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display("a command of {} octets", _0.len())]
@@ -109,8 +109,8 @@ pub(super) mod octet_string {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(octets: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(octets)
+    pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
@@ -119,17 +119,17 @@ pub(super) mod octet_string {
 }
 
 /// Maximum servers in a cluster, including learners. A membership entry with more is rejected.
-pub(super) const SERVERS_MAX: usize = 64;
+pub(super) const MAX_SERVERS: usize = 64;
 
 /// The outcome of applying an entry; `None` if it is not a command. It is never sent in this form,
 /// but openraft requires it to be serialisable.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display("{_0:?}")]
-pub struct Reply(pub(super) Option<Outcome>);
+pub struct ApplyResult(pub(super) Option<Outcome>);
 
 /// A server's current term and last log index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Newest {
+pub(super) struct LogPosition {
     /// The current term.
     pub(super) term: u64,
     /// The index of the last log entry.

@@ -14,187 +14,195 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
 
 use herald_base::clock;
-use herald_base::conn_limit::shares::{Share, Shares};
+use herald_base::conn_limit::quota::{Quota, QuotaPool};
 use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
-use super::codec::Budget;
-use super::counts::{Counts, Refusal};
-use super::serve::{Calls, Carrier, Source};
-use super::{ConnectionHandler, Octets, octet, snapshot, yamux};
+use super::codec::MemoryBudget;
+use super::metrics::{RejectReason, RpcMetrics};
+use super::serve::{CallServer, CallTransport, PeerContext};
+use super::{ConnectionHandler, IoStream, protocol, snapshot, yamux};
 
 /// Serves all connections of a listener.
 pub(super) struct Server {
-    pub(super) calls: Calls,
+    pub(super) calls: CallServer,
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
     /// Receives the peer's address whenever an agent's mux or a server's connection closes.
-    pub(super) ended: broadcast::Sender<IpAddr>,
-    pub(super) counts: Counts,
+    pub(super) disconnects: broadcast::Sender<IpAddr>,
+    pub(super) metrics: RpcMetrics,
     pub(super) tls: Option<Tls>,
     pub(super) tls_only: bool,
     pub(super) handshake_timeout: Duration,
     pub(super) mux: yamux::Settings,
     /// Memory quota for requests, across all connections.
-    pub(super) requests: Shares,
+    pub(super) request_memory: QuotaPool,
     /// Memory quota for responses.
-    pub(super) answers: Shares,
+    pub(super) response_memory: QuotaPool,
     /// Quota of open streams, across all muxes.
-    pub(super) streams: Shares,
+    pub(super) streams: QuotaPool,
     pub(super) tasks: Tasks,
     /// Whether the warning about subscriptions has been logged. It is logged only once.
-    pub(super) told: AtomicBool,
+    pub(super) subscribe_warned: AtomicBool,
 }
 
 impl Server {
     /// Serves a connection until it closes.
     pub(super) async fn serve(
         self: &Arc<Self>,
-        mut connection: impl Octets + 'static,
+        mut connection: impl IoStream + 'static,
         peer: SocketAddr,
     ) {
         // One deadline covers the whole handshake, so a peer gains no time by using TLS.
         let deadline = clock::now() + self.handshake_timeout;
-        let served = match first_octet(&mut connection, deadline).await {
-            Ok(octet::TLS) => self.serve_tls(connection, peer, deadline).await,
-            Ok(_) if self.tls_only => Err(Refusal::Plain),
-            Ok(first) => self.serve_octet(first, connection, peer, false).await,
-            Err(refusal) => Err(refusal),
+        let result = match read_protocol_byte(&mut connection, deadline).await {
+            Ok(protocol::TLS) => self.serve_tls(connection, peer, deadline).await,
+            Ok(_) if self.tls_only => Err(RejectReason::Plain),
+            Ok(protocol_byte) => self.dispatch(protocol_byte, connection, peer, false).await,
+            Err(reason) => Err(reason),
         };
-        if let Err(refusal) = served {
-            tracing::debug!("closed connection from {peer}: {refusal:?}");
-            self.counts.refused.with([refusal.into()]).inc();
+        if let Err(reason) = result {
+            tracing::debug!("closed connection from {peer}: {reason:?}");
+            self.metrics.rejected.with([reason.into()]).inc();
         }
     }
 
     /// Completes the TLS handshake, then serves the protocol selected inside the session.
     async fn serve_tls(
         self: &Arc<Self>,
-        connection: impl Octets + 'static,
+        connection: impl IoStream + 'static,
         peer: SocketAddr,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
-        let tls = self.tls.as_ref().ok_or(Refusal::Tls)?;
+    ) -> Result<(), RejectReason> {
+        let tls = self.tls.as_ref().ok_or(RejectReason::Tls)?;
         let mut inner = match timeout_at(deadline, tls.accept(connection)).await {
             Ok(Ok(inner)) => inner,
             Ok(Err(error)) => {
                 tracing::debug!("TLS with {peer} failed: {error}");
-                return Err(Refusal::Tls);
+                return Err(RejectReason::Tls);
             }
-            Err(_) => return Err(Refusal::Silent),
+            Err(_) => return Err(RejectReason::Silent),
         };
-        let first = first_octet(&mut inner, deadline).await?;
+        let protocol_byte = read_protocol_byte(&mut inner, deadline).await?;
         // Client agents have certificates from the same CAs, but must not take part in Raft.
-        if first == octet::RAFT
-            && let Err(error) = tls.check_server(&inner)
+        if protocol_byte == protocol::RAFT
+            && let Err(error) = tls.verify_peer_is_server(&inner)
         {
             tracing::warn!("{peer} may not take part in Raft: {error}");
-            return Err(Refusal::Role);
+            return Err(RejectReason::Role);
         }
         let verified = Tls::is_verified(&inner);
-        self.serve_octet(first, inner, peer, verified).await
+        self.dispatch(protocol_byte, inner, peer, verified).await
     }
 
     /// Returns the identity and memory quotas of a caller. `verified` says whether it presented a
     /// certificate.
-    pub(super) fn source(&self, peer: SocketAddr, verified: bool) -> Source {
+    pub(super) fn peer_context(&self, peer: SocketAddr, verified: bool) -> PeerContext {
         let peer = peer.ip();
-        Source {
+        PeerContext {
             peer,
             verified,
-            requests: Budget(self.requests.of(peer)),
-            answers: self.answers.of(peer),
+            request_memory: MemoryBudget(self.request_memory.for_address(peer)),
+            response_memory: self.response_memory.for_address(peer),
         }
     }
 
-    async fn serve_octet(
+    async fn dispatch(
         self: &Arc<Self>,
-        first: u8,
-        connection: impl Octets + 'static,
+        protocol_byte: u8,
+        connection: impl IoStream + 'static,
         peer: SocketAddr,
         verified: bool,
-    ) -> Result<(), Refusal> {
-        match first {
-            octet::CALLS => {
-                self.counts.accepted.with(["calls"]).inc();
-                let (source, carrier) = (self.source(peer, verified), Carrier::Connection);
+    ) -> Result<(), RejectReason> {
+        match protocol_byte {
+            protocol::RPC => {
+                self.metrics.accepted.with(["calls"]).inc();
+                let (source, carrier) =
+                    (self.peer_context(peer, verified), CallTransport::Connection);
                 self.calls.serve(connection, &source, carrier).await;
             }
-            octet::MUX => {
-                self.counts.accepted.with(["session"]).inc();
+            protocol::MUX => {
+                self.metrics.accepted.with(["session"]).inc();
                 self.serve_mux(connection, peer, verified).await;
-                self.tell_of_end(peer);
+                self.notify_disconnect(peer);
             }
-            octet::SNAPSHOT => {
-                self.counts.accepted.with(["snapshot"]).inc();
-                let (service, budget) =
-                    (&*self.calls.service, self.source(peer, verified).requests);
-                let served = snapshot::serve(connection, service, budget, self.handshake_timeout);
-                if let Err(error) = served.await {
+            protocol::SNAPSHOT => {
+                self.metrics.accepted.with(["snapshot"]).inc();
+                let (service, budget) = (
+                    &*self.calls.service,
+                    self.peer_context(peer, verified).request_memory,
+                );
+                let result = snapshot::serve(connection, service, budget, self.handshake_timeout);
+                if let Err(error) = result.await {
                     tracing::debug!("snapshot connection from {peer} failed: {error}");
                 }
             }
-            octet::RAFT => {
-                let raft = self.raft.as_ref().ok_or(Refusal::Octet)?;
-                self.counts.accepted.with(["raft"]).inc();
+            protocol::RAFT => {
+                let raft = self.raft.as_ref().ok_or(RejectReason::Octet)?;
+                self.metrics.accepted.with(["raft"]).inc();
                 raft.serve(Box::new(connection), peer).await;
-                self.tell_of_end(peer);
+                self.notify_disconnect(peer);
             }
-            octet::FOREIGN_RAFT => return Err(Refusal::ForeignRaft),
-            octet::SUBSCRIBE => {
-                self.tell_of_subscriptions(peer);
-                return Err(Refusal::Subscribe);
+            protocol::CONSUL_RAFT => return Err(RejectReason::ForeignRaft),
+            protocol::SUBSCRIBE => {
+                self.warn_subscribe_unsupported(peer);
+                return Err(RejectReason::Subscribe);
             }
-            _ => return Err(Refusal::Octet),
+            _ => return Err(RejectReason::Octet),
         }
         Ok(())
     }
 
     /// Serves a mux. Its streams close with it.
-    async fn serve_mux<C: Octets>(
+    async fn serve_mux<C: IoStream>(
         self: &Arc<Self>,
         connection: C,
         peer: SocketAddr,
         verified: bool,
     ) {
-        let source = Arc::new(self.source(peer, verified));
-        let places = self.streams.of(peer.ip());
-        let accept = |stream| self.serve_stream(stream, &source, &places);
+        let source = Arc::new(self.peer_context(peer, verified));
+        let stream_quota = self.streams.for_address(peer.ip());
+        let accept = |stream| self.serve_stream(stream, &source, &stream_quota);
         let end = yamux::serve(connection, self.mux.clone(), accept).await;
         tracing::debug!("session with {peer} ended: {end}");
-        self.counts.muxes.with([end.into()]).inc();
+        self.metrics.muxes.with([end.into()]).inc();
     }
 
     /// Serves a stream in its own task, so that even a panic affects no other stream.
-    fn serve_stream(self: &Arc<Self>, stream: yamux::Stream, source: &Arc<Source>, places: &Share) {
+    fn serve_stream(
+        self: &Arc<Self>,
+        stream: yamux::Stream,
+        source: &Arc<PeerContext>,
+        stream_quota: &Quota,
+    ) {
         // Dropping a stream that is over the limit resets it.
-        let Some(place) = places.try_hold(1) else {
-            self.counts.streams_refused.inc();
+        let Some(permit) = stream_quota.try_reserve(1) else {
+            self.metrics.streams_rejected.inc();
             return;
         };
-        let held = (GaugeGuard::new(&self.counts.streams), place);
+        let guards = (GaugeGuard::new(&self.metrics.streams), permit);
         let (server, source) = (Arc::clone(self), Arc::clone(source));
         // Boxed because a spawned future is stored twice, which would be most of an idle stream's
         // memory.
         self.tasks.spawn(Box::pin(async move {
             // Move both guards into the task.
-            let _held = &held;
+            let _guards = &guards;
             // Also resolves when the mux closes.
             let broken = stream.broken();
             tokio::select! {
-                () = server.calls.serve(stream, &source, Carrier::Stream) => {}
+                () = server.calls.serve(stream, &source, CallTransport::Stream) => {}
                 () = broken => {}
             }
         }));
     }
 
-    fn tell_of_end(&self, peer: SocketAddr) {
+    fn notify_disconnect(&self, peer: SocketAddr) {
         // There may be no subscriber.
-        let _ = self.ended.send(peer.ip());
+        let _ = self.disconnects.send(peer.ip());
     }
 
-    fn tell_of_subscriptions(&self, peer: SocketAddr) {
-        if !self.told.swap(true, Ordering::Relaxed) {
+    fn warn_subscribe_unsupported(&self, peer: SocketAddr) {
+        if !self.subscribe_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "{peer} asks to subscribe to changes, which is not supported: set \
                  use_streaming_backend=false on agents from Consul 1.10 on"
@@ -204,9 +212,12 @@ impl Server {
 }
 
 /// Reads the first byte, which selects the protocol.
-async fn first_octet(connection: &mut impl Octets, deadline: Instant) -> Result<u8, Refusal> {
-    let first = timeout_at(deadline, connection.read_u8()).await;
-    first
-        .map_err(|_| Refusal::Silent)?
-        .map_err(|_| Refusal::Gone)
+async fn read_protocol_byte(
+    connection: &mut impl IoStream,
+    deadline: Instant,
+) -> Result<u8, RejectReason> {
+    let protocol_byte = timeout_at(deadline, connection.read_u8()).await;
+    protocol_byte
+        .map_err(|_| RejectReason::Silent)?
+        .map_err(|_| RejectReason::Gone)
 }

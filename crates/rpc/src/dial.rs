@@ -8,10 +8,10 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
-use herald_base::log::optional;
+use herald_base::log::warn_if_unsupported;
 use herald_base::tls::Tls;
 
-use super::{Octets, octet};
+use super::{IoStream, protocol};
 
 /// TCP keepalive: the idle time before the first probe, and the interval between probes.
 const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -19,16 +19,20 @@ const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_interval(Duration::from_secs(30));
 
 /// Enables `TCP_NODELAY` and keepalive on `socket`.
-pub(super) fn tune(socket: &Socket) {
-    optional("TCP_NODELAY", socket.set_tcp_nodelay(true));
-    optional("TCP keepalive", socket.set_tcp_keepalive(&KEEP_ALIVE));
+pub(super) fn set_socket_options(socket: &Socket) {
+    warn_if_unsupported("TCP_NODELAY", socket.set_tcp_nodelay(true));
+    warn_if_unsupported("TCP keepalive", socket.set_tcp_keepalive(&KEEP_ALIVE));
 }
 
 /// Connects to `server` and sends the protocol byte `first`, inside TLS if `tls` is set.
 ///
 /// # Errors
 /// Connecting or the TLS handshake failed. The message matches Consul's, which clients know.
-pub async fn dial(server: SocketAddr, first: u8, tls: Option<&Tls>) -> io::Result<Box<dyn Octets>> {
+pub async fn dial(
+    server: SocketAddr,
+    first: u8,
+    tls: Option<&Tls>,
+) -> io::Result<Box<dyn IoStream>> {
     dial_from(None, server, first, tls).await
 }
 
@@ -41,14 +45,14 @@ pub(super) async fn dial_from(
     server: SocketAddr,
     first: u8,
     tls: Option<&Tls>,
-) -> io::Result<Box<dyn Octets>> {
+) -> io::Result<Box<dyn IoStream>> {
     let connected = connect(source, server).await;
-    let mut connection = connected.map_err(|error| refused(server, &error))?;
-    tune(&SockRef::from(&connection));
-    let mut connection: Box<dyn Octets> = match tls {
+    let mut connection = connected.map_err(|error| connect_error(server, &error))?;
+    set_socket_options(&SockRef::from(&connection));
+    let mut connection: Box<dyn IoStream> = match tls {
         None => Box::new(connection),
         Some(tls) => {
-            connection.write_u8(octet::TLS).await?;
+            connection.write_u8(protocol::TLS).await?;
             Box::new(tls.connect(connection).await?)
         }
     };
@@ -71,13 +75,13 @@ async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpSt
 }
 
 /// Returns the error for a connection attempt that timed out.
-pub(super) fn late(server: SocketAddr) -> io::Error {
+pub(super) fn timeout_error(server: SocketAddr) -> io::Error {
     let text = format!("dial tcp {server}: i/o timeout");
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
 /// Rewords a connect error as Consul does, without the OS error number.
-fn refused(server: SocketAddr, error: &io::Error) -> io::Error {
+fn connect_error(server: SocketAddr, error: &io::Error) -> io::Error {
     let text = match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::ConnectionReset => "connection reset by peer".to_owned(),

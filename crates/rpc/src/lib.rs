@@ -11,9 +11,9 @@
 
 mod codec;
 mod connection;
-mod counts;
 mod dial;
 mod listener;
+mod metrics;
 mod pool;
 mod rotation;
 mod serve;
@@ -31,14 +31,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use self::dial::dial;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
-pub use self::rotation::{Blame, Caller, CallerError, Rotation};
+pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
 
 /// The first byte of a connection, which selects its protocol.
-pub mod octet {
+pub mod protocol {
     /// Sequential RPCs, without multiplexing.
-    pub const CALLS: u8 = 0x00;
+    pub const RPC: u8 = 0x00;
     /// Consul's own Raft protocol. Never served.
-    pub const FOREIGN_RAFT: u8 = 0x01;
+    pub const CONSUL_RAFT: u8 = 0x01;
     /// TLS. Another protocol byte follows inside the session.
     pub const TLS: u8 = 0x03;
     /// A yamux session whose streams each carry RPCs.
@@ -66,18 +66,18 @@ pub struct Call<'a> {
 
 /// The error of a failed RPC. Its message is sent to the caller verbatim.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum ServiceError {
     /// The method returned an error. The stream stays open.
     #[error("{0}")]
-    Answer(String),
+    Method(String),
     /// The method is unknown or the request is malformed. The stream is closed after the response,
     /// as clients expect.
     #[error("{0}")]
-    Call(String),
+    BadRequest(String),
 }
 
 /// The result of an RPC: one msgpack value, or an error.
-pub type CallResult = Result<Vec<u8>, Fault>;
+pub type CallResult = Result<Vec<u8>, ServiceError>;
 
 /// A boxed future, as returned by trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -93,12 +93,12 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// A plaintext or TLS connection whose protocol byte has been consumed.
-pub trait Octets: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Octets for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> IoStream for T {}
 
 /// Serves connections whose protocol is not the agent RPC.
 pub trait ConnectionHandler: Send + Sync + 'static {
     /// Serves one connection until it closes.
-    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()>;
+    fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()>;
 }

@@ -11,61 +11,61 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use herald_base::conn_limit::shares::{Share, Shares};
+use herald_base::conn_limit::quota::{Quota, QuotaPool};
 
 use super::codec::{
-    Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
+    FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
 };
-use super::counts::Counts;
-use super::{Call, CallResult, Fault, Octets, Service};
+use super::metrics::RpcMetrics;
+use super::{Call, CallResult, IoStream, Service, ServiceError};
 
 /// Maximum time from the first byte of a request to its last.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to write a response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a call may keep running after the caller has half-closed the connection. The caller may
 /// still be reading, or may be gone.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the peer to close a connection that we have shut down.
 const LINGER: Duration = Duration::from_secs(1);
 /// Responses up to this size do not count against the quota, since every stream can afford one.
-const ANSWER_FREE_OCTETS: usize = 4_096;
+const UNMETERED_RESPONSE_BYTES: usize = 4_096;
 /// The unit in which larger responses are counted, in bytes.
-const ANSWER_UNIT: usize = 1_024;
+const RESPONSE_QUOTA_UNIT: usize = 1_024;
 /// Maximum bytes of pending responses, across all streams.
-const ANSWERS_OCTETS_MAX: usize = 256 << 20;
+const MAX_RESPONSE_MEMORY: usize = 256 << 20;
 /// Maximum bytes of pending responses per peer address. A single larger response takes the whole
 /// quota.
-const ANSWERS_OF_SOURCE_OCTETS_MAX: usize = 64 << 20;
+const MAX_RESPONSE_MEMORY_PER_PEER: usize = 64 << 20;
 /// Responses up to this size are sent in one write with their header.
-const JOINED_OCTETS_MAX: usize = 65_536;
+const MAX_COALESCED_BYTES: usize = 65_536;
 /// An empty msgpack map, sent as the body of an error response.
-const EMPTY: &[u8] = &[0x80];
+const EMPTY_BODY: &[u8] = &[0x80];
 
 /// Serves streams of calls. Clones share their limits.
 #[derive(Clone)]
-pub(super) struct Calls {
+pub(super) struct CallServer {
     pub(super) service: Arc<dyn Service>,
-    pub(super) counts: Counts,
+    pub(super) metrics: RpcMetrics,
     /// Maximum size of a request, in bytes.
-    pub(super) request_octets_max: usize,
+    pub(super) max_request_bytes: usize,
 }
 
 /// A caller's identity and memory quotas.
 #[derive(Clone, Debug)]
-pub(super) struct Source {
+pub(super) struct PeerContext {
     pub(super) peer: IpAddr,
     /// Whether the peer presented a certificate signed by a configured CA.
     pub(super) verified: bool,
     /// Quota for requests being read.
-    pub(super) requests: Budget,
+    pub(super) request_memory: MemoryBudget,
     /// Quota for responses being written.
-    pub(super) answers: Share,
+    pub(super) response_memory: Quota,
 }
 
 /// What the calls arrive on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Carrier {
+pub(super) enum CallTransport {
     /// A whole connection. A disconnect can only be detected by reading.
     Connection,
     /// A stream of a mux. Its task watches for a reset.
@@ -73,74 +73,81 @@ pub(super) enum Carrier {
 }
 
 /// Creates the response memory quota that all streams share.
-pub(super) fn answers() -> Shares {
-    Shares::new(
-        ANSWERS_OCTETS_MAX / ANSWER_UNIT,
-        ANSWERS_OF_SOURCE_OCTETS_MAX / ANSWER_UNIT,
+pub(super) fn response_quota() -> QuotaPool {
+    QuotaPool::new(
+        MAX_RESPONSE_MEMORY / RESPONSE_QUOTA_UNIT,
+        MAX_RESPONSE_MEMORY_PER_PEER / RESPONSE_QUOTA_UNIT,
     )
 }
 
 /// Why the server closed a stream before the peer did.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StreamEnd {
+pub(super) enum ServeError {
     /// The input could not be decoded. The peer was notified.
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// Reading a request or writing a response timed out.
     #[error("timed out")]
-    Slow(#[from] tokio::time::error::Elapsed),
+    Timeout(#[from] tokio::time::error::Elapsed),
     /// The call was invalid. The peer was notified.
     #[error("invalid call")]
-    Call,
+    BadRequest,
 }
 
-impl From<io::Error> for StreamEnd {
+impl From<io::Error> for ServeError {
     fn from(error: io::Error) -> Self {
         Self::Frame(error.into())
     }
 }
 
-impl Calls {
+impl CallServer {
     /// Serves `stream` until the peer closes it or it fails.
-    pub(super) async fn serve(&self, stream: impl Octets, source: &Source, carrier: Carrier) {
-        let mut incoming = ValueReader::new(stream, source.requests.clone());
-        let ended = self.answer_all(&mut incoming, source, carrier).await;
+    pub(super) async fn serve(
+        &self,
+        stream: impl IoStream,
+        source: &PeerContext,
+        transport: CallTransport,
+    ) {
+        let mut incoming = ValueReader::new(stream, source.request_memory.clone());
+        let result = self.serve_calls(&mut incoming, source, transport).await;
         // If the shutdown fails, the peer is gone.
-        let goodbye = incoming.stream().shutdown();
-        drop(tokio::time::timeout(ANSWER_TIMEOUT, goodbye).await);
-        if let Err(error) = ended {
+        let shutdown = incoming.stream().shutdown();
+        drop(tokio::time::timeout(RESPONSE_TIMEOUT, shutdown).await);
+        if let Err(error) = result {
             tracing::debug!("stopped serving calls from {}: {error}", source.peer);
-            if carrier == Carrier::Connection {
+            if transport == CallTransport::Connection {
                 linger(incoming.stream()).await;
             }
         }
     }
 
-    async fn answer_all(
+    async fn serve_calls(
         &self,
-        incoming: &mut ValueReader<impl Octets>,
-        source: &Source,
-        carrier: Carrier,
-    ) -> Result<(), StreamEnd> {
+        incoming: &mut ValueReader<impl IoStream>,
+        source: &PeerContext,
+        transport: CallTransport,
+    ) -> Result<(), ServeError> {
         // An idle stream has no timeout; the request timeout starts at the first byte.
-        while incoming.begin().await? {
+        while incoming.wait_for_data().await? {
             let request = self.receive(incoming);
             let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
-            let answered = match body {
+            let outcome = match body {
                 Ok(body) => {
                     let call = self.call(&header.method, &body, source);
-                    match carrier {
-                        Carrier::Stream => call.await,
-                        Carrier::Connection => watched(incoming, call).await?,
+                    match transport {
+                        CallTransport::Stream => call.await,
+                        CallTransport::Connection => {
+                            await_unless_disconnected(incoming, call).await?
+                        }
                     }
                 }
-                Err(error) => Err(Fault::Call(error.to_string())),
+                Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
-            let ends = matches!(answered, Err(Fault::Call(_)));
-            let answer = self.send(incoming.stream(), header, answered, &source.answers);
-            tokio::time::timeout(ANSWER_TIMEOUT, answer).await??;
-            if ends {
-                return Err(StreamEnd::Call);
+            let must_close = matches!(outcome, Err(ServiceError::BadRequest(_)));
+            let sending = self.send(incoming.stream(), header, outcome, &source.response_memory);
+            tokio::time::timeout(RESPONSE_TIMEOUT, sending).await??;
+            if must_close {
+                return Err(ServeError::BadRequest);
             }
         }
         Ok(())
@@ -150,114 +157,122 @@ impl Calls {
     /// under the request's header.
     async fn receive(
         &self,
-        incoming: &mut ValueReader<impl Octets>,
+        incoming: &mut ValueReader<impl IoStream>,
     ) -> Result<(RequestHeader, Result<Vec<u8>, FrameError>), FrameError> {
-        let cut = || io::Error::from(io::ErrorKind::UnexpectedEof);
-        let octets = incoming.value(HEADER_OCTETS_MAX).await?.ok_or_else(cut)?;
-        let header = RequestHeader::read(&octets)?;
-        let body = match incoming.value(self.request_octets_max).await {
-            Ok(body) => Ok(body.ok_or_else(cut)?),
+        let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
+        let bytes = incoming
+            .next_value(MAX_HEADER_BYTES)
+            .await?
+            .ok_or_else(eof)?;
+        let header = RequestHeader::read(&bytes)?;
+        let body = match incoming.next_value(self.max_request_bytes).await {
+            Ok(body) => Ok(body.ok_or_else(eof)?),
             Err(FrameError::Io(error)) => return Err(error.into()),
             Err(error) => Err(error),
         };
         Ok((header, body))
     }
 
-    async fn call(&self, method: &str, body: &[u8], source: &Source) -> CallResult {
-        let mut abandoned = AbandonGuard(Some(&self.counts));
+    async fn call(&self, method: &str, body: &[u8], source: &PeerContext) -> CallResult {
+        let mut abandoned = AbandonGuard(Some(&self.metrics));
         let call = Call {
             method,
             body,
             peer: source.peer,
             verified: source.verified,
         };
-        let answered = self.service.call(call).await;
+        let outcome = self.service.call(call).await;
         abandoned.0 = None;
-        self.counts.calls.inc();
-        if answered.is_err() {
-            self.counts.failures.inc();
+        self.metrics.calls.inc();
+        if outcome.is_err() {
+            self.metrics.failures.inc();
         }
-        answered
+        outcome
     }
 
     async fn send(
         &self,
-        stream: &mut impl Octets,
+        stream: &mut impl IoStream,
         header: RequestHeader,
-        answered: CallResult,
-        room: &Share,
+        outcome: CallResult,
+        quota: &Quota,
     ) -> io::Result<()> {
-        let units = match &answered {
-            Ok(body) if body.len() > ANSWER_FREE_OCTETS => body.len().div_ceil(ANSWER_UNIT),
+        let units = match &outcome {
+            Ok(body) if body.len() > UNMETERED_RESPONSE_BYTES => {
+                body.len().div_ceil(RESPONSE_QUOTA_UNIT)
+            }
             _ => 0,
         };
         // Cap the charge, or a response larger than the quota could never be sent.
-        let units = units.min(ANSWERS_OF_SOURCE_OCTETS_MAX / ANSWER_UNIT);
-        let Some(held) = room.try_hold(units) else {
-            self.counts.answers_refused.inc();
+        let units = units.min(MAX_RESPONSE_MEMORY_PER_PEER / RESPONSE_QUOTA_UNIT);
+        let Some(reservation) = quota.try_reserve(units) else {
+            self.metrics.responses_rejected.inc();
             let text = "rpc: too many large answers wait to be taken, try again";
-            return write(stream, header, Err(Fault::Answer(text.to_owned()))).await;
+            return write_response(stream, header, Err(ServiceError::Method(text.to_owned())))
+                .await;
         };
-        write(stream, header, answered).await?;
+        write_response(stream, header, outcome).await?;
         // The stream bounds whatever it still has buffered.
-        drop(held);
+        drop(reservation);
         stream.flush().await
     }
 }
 
 /// Awaits `call`, unless the connection fails first.
-async fn watched(
-    incoming: &mut ValueReader<impl Octets>,
+async fn await_unless_disconnected(
+    incoming: &mut ValueReader<impl IoStream>,
     call: impl Future<Output = CallResult>,
-) -> Result<CallResult, StreamEnd> {
+) -> Result<CallResult, ServeError> {
     tokio::pin!(call);
     tokio::select! {
-        answered = &mut call => return Ok(answered),
-        ended = incoming.end() => ended?,
+        outcome = &mut call => return Ok(outcome),
+        result = incoming.wait_for_eof() => result?,
     }
     Ok(tokio::time::timeout(HALF_CLOSED_TIMEOUT, call).await?)
 }
 
 /// Discards what the peer still sends. Closing a connection with unread data resets it, and the
 /// peer could lose the last response.
-pub(super) async fn linger(stream: &mut impl Octets) {
-    let mut octets = [0; 512];
-    let drain = async { while stream.read(&mut octets).await.is_ok_and(|count| count > 0) {} };
+pub(super) async fn linger(stream: &mut impl IoStream) {
+    let mut bytes = [0; 512];
+    let drain = async { while stream.read(&mut bytes).await.is_ok_and(|count| count > 0) {} };
     // A timeout is harmless: the data is discarded anyway.
     let _ = tokio::time::timeout(LINGER, drain).await;
 }
 
 /// Counts a call as abandoned if it is dropped before it completes.
-struct AbandonGuard<'a>(Option<&'a Counts>);
+struct AbandonGuard<'a>(Option<&'a RpcMetrics>);
 
 impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
-        if let Some(counts) = self.0 {
-            counts.abandoned.inc();
+        if let Some(metrics) = self.0 {
+            metrics.abandoned.inc();
         }
     }
 }
 
 /// Writes a response, in a single write unless it is large enough to be split anyway.
-async fn write(
-    stream: &mut impl Octets,
+async fn write_response(
+    stream: &mut impl IoStream,
     header: RequestHeader,
-    answered: CallResult,
+    outcome: CallResult,
 ) -> io::Result<()> {
-    let (error, body) = match answered {
+    let (error, body) = match outcome {
         Ok(body) => (String::new(), body),
-        Err(Fault::Answer(text) | Fault::Call(text)) => (text, EMPTY.to_vec()),
+        Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => {
+            (text, EMPTY_BODY.to_vec())
+        }
     };
-    let joined = body.len() <= JOINED_OCTETS_MAX;
-    let texts = error.len() + header.method.len();
-    let mut head = Vec::with_capacity(64 + texts + if joined { body.len() } else { 0 });
+    let coalesce = body.len() <= MAX_COALESCED_BYTES;
+    let strings_len = error.len() + header.method.len();
+    let mut head = Vec::with_capacity(64 + strings_len + if coalesce { body.len() } else { 0 });
     let header = ResponseHeader {
         error,
         method: header.method,
         sequence: header.sequence,
     };
     header.write(&mut head);
-    if joined {
+    if coalesce {
         head.extend_from_slice(&body);
         drop(body);
         return stream.write_all(&head).await;

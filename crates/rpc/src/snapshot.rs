@@ -6,33 +6,33 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 
-use super::codec::{Budget, FrameError, ValueReader};
+use super::codec::{FrameError, MemoryBudget, ValueReader};
 use super::serve::linger;
-use super::{Octets, Service};
+use super::{IoStream, Service};
 
 /// Maximum size of a request, which holds a datacenter and a token.
-const REQUEST_OCTETS_MAX: usize = 4_096;
+const MAX_REQUEST_BYTES: usize = 4_096;
 
 /// Reads the request and sends the response, each within `timeout`.
 pub(super) async fn serve(
-    connection: impl Octets,
+    connection: impl IoStream,
     service: &dyn Service,
-    budget: Budget,
+    budget: MemoryBudget,
     timeout: Duration,
 ) -> Result<(), FrameError> {
     let mut incoming = ValueReader::new(connection, budget);
-    let slow = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-    let request = tokio::time::timeout(timeout, incoming.value(REQUEST_OCTETS_MAX));
-    let Some(request) = request.await.map_err(slow)?? else {
+    let timed_out = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
+    let request = tokio::time::timeout(timeout, incoming.next_value(MAX_REQUEST_BYTES));
+    let Some(request) = request.await.map_err(timed_out)?? else {
         return Ok(());
     };
-    let answer = service.snapshot(&request).await;
+    let response = service.snapshot(&request).await;
     let stream = incoming.stream();
     let sent = tokio::time::timeout(timeout, async {
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
         stream.shutdown().await
     });
-    sent.await.map_err(slow)??;
+    sent.await.map_err(timed_out)??;
     // A restore request is followed by the snapshot data.
     linger(stream).await;
     Ok(())

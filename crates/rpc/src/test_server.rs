@@ -13,24 +13,24 @@ use tokio_util::sync::CancellationToken;
 use herald_base::clock;
 use herald_base::task::Tasks;
 
-use super::codec::{Budget, RequestHeader, ResponseHeader, ValueReader};
-use super::octet;
+use super::codec::{MemoryBudget, RequestHeader, ResponseHeader, ValueReader};
+use super::protocol;
 use super::yamux::{self, Settings, Stream};
 
 /// Timeout for things that should happen immediately.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An empty request.
-pub(super) const NOTHING: &[u8] = &[0x80];
+pub(super) const EMPTY_REQUEST: &[u8] = &[0x80];
 
 /// Returns a deadline that no test reaches unless time is paused.
-pub(super) fn later() -> Instant {
+pub(super) fn far_deadline() -> Instant {
     clock::now() + Duration::from_secs(60)
 }
 
 /// What the server has observed so far.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct ServerStats {
     pub(super) connections: usize,
     /// Connections that have closed.
     pub(super) closed: usize,
@@ -43,7 +43,7 @@ pub(super) struct Seen {
     pub(super) calls: Vec<String>,
 }
 
-impl Seen {
+impl ServerStats {
     /// Returns how often `method` was called.
     pub(super) fn count(&self, method: &str) -> usize {
         self.calls.iter().filter(|it| *it == method).count()
@@ -53,40 +53,41 @@ impl Seen {
 /// A running server.
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
-    seen: watch::Sender<Seen>,
+    stats: watch::Sender<ServerStats>,
     tasks: Tasks,
     /// Closes all connections and stops accepting new ones.
-    down: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl TestServer {
     /// Starts a server on a free port.
     pub(super) async fn start() -> Self {
-        Self::at("127.0.0.1:0".parse().unwrap()).await
+        Self::start_at("127.0.0.1:0".parse().unwrap()).await
     }
 
     /// Starts a server on `address`.
-    pub(super) async fn at(address: SocketAddr) -> Self {
+    pub(super) async fn start_at(address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let server = Self {
             address: listener.local_addr().unwrap(),
-            seen: watch::Sender::default(),
+            stats: watch::Sender::default(),
             tasks: Tasks::new(),
-            down: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
         };
-        let (seen, tasks, down) = (
-            server.seen.clone(),
+        let (stats, tasks, shutdown) = (
+            server.stats.clone(),
             server.tasks.clone(),
-            server.down.clone(),
+            server.shutdown.clone(),
         );
         server.tasks.spawn(async move {
-            while let Some(Ok((connection, _))) = down.run_until_cancelled(listener.accept()).await
+            while let Some(Ok((connection, _))) =
+                shutdown.run_until_cancelled(listener.accept()).await
             {
-                seen.send_modify(|seen| seen.connections += 1);
-                let (seen, spawner, down) = (seen.clone(), tasks.clone(), down.clone());
+                stats.send_modify(|stats| stats.connections += 1);
+                let (stats, spawner, shutdown) = (stats.clone(), tasks.clone(), shutdown.clone());
                 tasks.spawn(async move {
-                    serve(connection, &seen, &spawner, &down).await;
-                    seen.send_modify(|seen| seen.closed += 1);
+                    serve(connection, &stats, &spawner, &shutdown).await;
+                    stats.send_modify(|stats| stats.closed += 1);
                 });
             }
         });
@@ -95,80 +96,87 @@ impl TestServer {
 
     /// Drops all connections, like a killed process. Returns the server's address.
     pub(super) async fn kill(self) -> SocketAddr {
-        self.down.cancel();
-        assert!(self.tasks.stop(PATIENCE).await);
+        self.shutdown.cancel();
+        assert!(self.tasks.stop(TIMEOUT).await);
         self.address
     }
 
     /// Waits until the server's statistics satisfy the predicate.
-    pub(super) async fn sees(&self, what: impl FnMut(&Seen) -> bool) -> Seen {
-        let mut seen = self.seen.subscribe();
-        let waited = tokio::time::timeout(PATIENCE, seen.wait_for(what)).await;
+    pub(super) async fn wait_for(
+        &self,
+        predicate: impl FnMut(&ServerStats) -> bool,
+    ) -> ServerStats {
+        let mut stats = self.stats.subscribe();
+        let waited = tokio::time::timeout(TIMEOUT, stats.wait_for(predicate)).await;
         let found = waited.map(|found| found.unwrap().clone());
-        found.unwrap_or_else(|_| panic!("the server has seen {:?}", self.seen.borrow()))
+        found.unwrap_or_else(|_| panic!("the server has seen {:?}", self.stats.borrow()))
     }
 
     /// Returns what the server has observed so far.
-    pub(super) fn seen(&self) -> Seen {
-        self.seen.borrow().clone()
+    pub(super) fn stats(&self) -> ServerStats {
+        self.stats.borrow().clone()
     }
 }
 
 /// Serves one connection.
 async fn serve(
     mut connection: TcpStream,
-    seen: &watch::Sender<Seen>,
+    stats: &watch::Sender<ServerStats>,
     tasks: &Tasks,
-    down: &CancellationToken,
+    shutdown: &CancellationToken,
 ) {
-    assert_eq!(connection.read_u8().await.unwrap(), octet::MUX);
-    let cut = down.child_token();
+    assert_eq!(connection.read_u8().await.unwrap(), protocol::MUX);
+    let disconnect = shutdown.child_token();
     let accept = |stream: Stream| {
-        seen.send_modify(|seen| seen.streams += 1);
-        let (seen, cut) = (seen.clone(), cut.clone());
+        stats.send_modify(|stats| stats.streams += 1);
+        let (stats, disconnect) = (stats.clone(), disconnect.clone());
         tasks.spawn(async move {
-            let is_finished = answer_all(stream, &seen, &cut).await;
-            seen.send_modify(|seen| {
+            let is_finished = serve_calls(stream, &stats, &disconnect).await;
+            stats.send_modify(|stats| {
                 if is_finished {
-                    seen.finished += 1;
+                    stats.finished += 1;
                 } else {
-                    seen.reset += 1;
+                    stats.reset += 1;
                 }
             });
         });
     };
     let mux = yamux::serve(connection, Settings::default(), accept);
-    drop(cut.run_until_cancelled(mux).await);
+    drop(disconnect.run_until_cancelled(mux).await);
 }
 
 /// Serves the calls on one stream. Returns whether the client closed it cleanly.
-async fn answer_all(stream: Stream, seen: &watch::Sender<Seen>, cut: &CancellationToken) -> bool {
-    let mut incoming = ValueReader::new(stream, Budget::new(1 << 24));
+async fn serve_calls(
+    stream: Stream,
+    stats: &watch::Sender<ServerStats>,
+    disconnect: &CancellationToken,
+) -> bool {
+    let mut incoming = ValueReader::new(stream, MemoryBudget::new(1 << 24));
     loop {
-        let header = match incoming.value(1_024).await {
+        let header = match incoming.next_value(1_024).await {
             Ok(Some(header)) => RequestHeader::read(&header).unwrap(),
             Ok(None) => return true,
             Err(_) => return false,
         };
-        let Ok(Some(body)) = incoming.value(1 << 24).await else {
+        let Ok(Some(body)) = incoming.next_value(1 << 24).await else {
             return false;
         };
-        seen.send_modify(|seen| seen.calls.push(header.method.clone()));
+        stats.send_modify(|stats| stats.calls.push(header.method.clone()));
         let answer = match header.method.as_str() {
             "Test.Park" => {
                 incoming.stream().broken().await;
                 return false;
             }
             "Test.Cut" => {
-                cut.cancel();
+                disconnect.cancel();
                 incoming.stream().broken().await;
                 return false;
             }
             "Test.Reset" => return false,
-            "Test.Elects" if seen.borrow().count("Test.Elects") < 3 => {
-                answer("Test.NoLeader", header.sequence, &body)
+            "Test.Elects" if stats.borrow().count("Test.Elects") < 3 => {
+                response_for("Test.NoLeader", header.sequence, &body)
             }
-            method => answer(method, header.sequence, &body),
+            method => response_for(method, header.sequence, &body),
         };
         if incoming.stream().write_all(&answer).await.is_err() {
             return false;
@@ -181,14 +189,14 @@ async fn answer_all(stream: Stream, seen: &watch::Sender<Seen>, cut: &Cancellati
 }
 
 /// Returns the bytes with which `method` responds.
-fn answer(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
-    let good = || response(sequence, method, "", body);
+fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
+    let success = || response(sequence, method, "", body);
     match method {
         "Test.Fail" => response(sequence, method, "no such node", &[0xc0]),
         "Test.NoLeader" => response(sequence, method, "No cluster leader", &[0xc0]),
-        "Test.Twice" => [good(), good()].concat(),
+        "Test.Twice" => [success(), success()].concat(),
         "Test.Other" => response(sequence + 1, method, "", body),
-        "Test.Half" => good()[..10].to_vec(),
+        "Test.Half" => success()[..10].to_vec(),
         "Test.Huge" => {
             // A 65 MiB string.
             let mut text = vec![0; 5 + (65 << 20)];
@@ -196,18 +204,18 @@ fn answer(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
             response(sequence, method, "", &text)
         }
         "Test.Garbage" => vec![0xc1; 20],
-        _ => good(),
+        _ => success(),
     }
 }
 
 fn response(sequence: u64, method: &str, error: &str, body: &[u8]) -> Vec<u8> {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let header = ResponseHeader {
         error: error.to_owned(),
         method: method.to_owned(),
         sequence,
     };
-    header.write(&mut octets);
-    octets.extend(body);
-    octets
+    header.write(&mut bytes);
+    bytes.extend(body);
+    bytes
 }

@@ -6,28 +6,28 @@ use herald_types::Index;
 
 /// One name in a table, or all names with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Names {
+pub struct NameScope {
     pub(super) table: u16,
-    pub(super) text: Bytes,
+    pub(super) name: Bytes,
     pub(super) is_prefix: bool,
 }
 
 /// A table number and the length of a prefix in that table.
 pub(super) type PrefixShape = (u16, usize);
 
-impl Names {
+impl NameScope {
     /// Returns the table number and prefix length, or `None` for a single name.
     pub(super) fn shape(&self) -> Option<PrefixShape> {
-        self.is_prefix.then_some((self.table, self.text.len()))
+        self.is_prefix.then_some((self.table, self.name.len()))
     }
 
     /// Returns this name and its prefixes of the given shapes, so that waking watchers takes only a
     /// few lookups.
     pub(super) fn enclosing(&self, shapes: &[PrefixShape]) -> impl Iterator<Item = Self> {
-        let fits = |(table, length): &&_| *table == self.table && *length <= self.text.len();
+        let fits = |(table, length): &&_| *table == self.table && *length <= self.name.len();
         let prefixes = shapes.iter().filter(fits).map(|&(table, length)| Self {
             table,
-            text: self.text.slice(..length),
+            name: self.name.slice(..length),
             is_prefix: true,
         });
         prefixes.chain([self.clone()])
@@ -36,39 +36,39 @@ impl Names {
 
 /// The context of the command being applied.
 #[derive(Debug)]
-pub(super) struct At<'a> {
+pub(super) struct ApplyContext<'a> {
     pub(super) index: Index,
     /// The names whose watchers must be woken.
-    pub(super) changed: &'a mut Vec<Names>,
+    pub(super) changed: &'a mut Vec<NameScope>,
 }
 
 /// A description of a state invariant that did not hold.
 #[derive(Clone, Copy, Debug)]
-pub struct Broken(pub &'static str);
+pub struct InvariantViolation(pub &'static str);
 
 /// Why an operation was not applied.
-pub enum Stop<R> {
-    Refused(R),
-    Broken(Broken),
+pub enum ApplyError<R> {
+    Rejected(R),
+    Invariant(InvariantViolation),
 }
 
-impl<R> Stop<R> {
+impl<R> ApplyError<R> {
     /// Wraps the error of one table.
-    pub(super) fn refused(refusal: impl Into<R>) -> Self {
-        Self::Refused(refusal.into())
+    pub(super) fn rejected(error: impl Into<R>) -> Self {
+        Self::Rejected(error.into())
     }
 
     /// Converts a table's own error into a more general error type.
-    pub(super) fn widen<Any: From<R>>(self) -> Stop<Any> {
+    pub(super) fn widen<Any: From<R>>(self) -> ApplyError<Any> {
         match self {
-            Self::Refused(refusal) => Stop::Refused(refusal.into()),
-            Self::Broken(broken) => Stop::Broken(broken),
+            Self::Rejected(error) => ApplyError::Rejected(error.into()),
+            Self::Invariant(violation) => ApplyError::Invariant(violation),
         }
     }
 }
 
-impl<R> From<Broken> for Stop<R> {
-    fn from(broken: Broken) -> Self {
-        Self::Broken(broken)
+impl<R> From<InvariantViolation> for ApplyError<R> {
+    fn from(violation: InvariantViolation) -> Self {
+        Self::Invariant(violation)
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use herald_types::Index;
 
-use super::{Operation, Refusal, Reply};
+use super::{Operation, Reply, StoreError};
 
 /// A list of operations, applied atomically: if one is rejected, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,9 +48,9 @@ impl Command {
     ///
     /// # Errors
     /// Fails if an operation of a newer kind is not optional.
-    pub fn fit(mut self, newest: u16) -> Result<Self, UnknownKind> {
+    pub fn downgrade_to(mut self, newest: u16) -> Result<Self, UnknownKind> {
         self.operations
-            .retain_mut(|operation| operation.reduce_to(newest));
+            .retain_mut(|operation| operation.downgrade_to(newest));
         match self.kind() {
             kind if kind > newest => Err(UnknownKind { kind, newest }),
             _ => Ok(self),
@@ -70,7 +70,7 @@ pub enum Outcome {
         replies: Vec<Reply>,
     },
     /// An operation was rejected; nothing changed.
-    Refused(Refusal),
+    Refused(StoreError),
 }
 
 impl Outcome {

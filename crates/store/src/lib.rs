@@ -13,9 +13,9 @@ mod change;
 mod command;
 pub mod coordinate;
 pub mod failover;
-pub mod figures;
 pub mod history;
 pub mod kv;
+pub mod metrics;
 pub mod query;
 mod reader;
 pub mod session;
@@ -35,25 +35,25 @@ use serde::{Deserialize, Serialize};
 // The catalog provides the DNS projection of the state and the first sections of a snapshot.
 use self::catalog::NodeEvent;
 use self::catalog::index::DnsIndex as Projection;
-use self::catalog::snapshot::{self as first_sections, NodeAnnex};
-use self::change::{At, Broken, PrefixShape, Stop};
+use self::catalog::snapshot::{self as first_sections, NodeExtension};
+use self::change::{ApplyContext, ApplyError, InvariantViolation, PrefixShape};
 use self::session::SessionId;
 use self::stored::{Decoder, Record, StoredError};
 use self::table::AnyTable;
 use herald_types::{Index, NodeName, Timestamp};
 
 pub use self::catalog::{open_client, open_server};
-pub use self::change::Names;
+pub use self::change::NameScope;
 pub use self::command::{Command, Outcome, UnknownKind};
 pub use self::reader::Reader;
 pub use self::table::{Row, Table, Value};
 pub use self::watch::Watcher;
-pub use self::writer::{Corrupt, Recovery, Writer};
+pub use self::writer::{CorruptState, Recovery, Writer};
 
 /// The highest operation kind that this release can apply. Servers advertise it through gossip.
 ///
 /// Kinds increase and are never reused. New tables and operations are numbered from 16 up.
-pub const KIND_NEWEST: u16 = zone::KIND;
+pub const LATEST_KIND: u16 = zone::KIND;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +64,7 @@ pub struct State {
     /// Network coordinates of nodes.
     pub coordinates: coordinate::Coordinates,
     /// Keys with their values and locks.
-    pub keys: kv::Keys,
+    pub kv: kv::KvStore,
     /// The sessions that hold locks.
     pub sessions: session::Sessions,
     /// Prepared queries.
@@ -84,12 +84,12 @@ pub enum Operation {
     #[from]
     Catalog(catalog::Operation),
     /// Sets the coordinates of nodes.
-    Coordinate(Vec<coordinate::Location>),
+    Coordinate(Vec<coordinate::NodeCoordinate>),
     /// Changes a key, or a tree of keys.
     #[from]
     Key(kv::Operation),
     /// Expires lock-delays, each identified by its key and the index at which it started.
-    EndLockDelays(Vec<(Arc<str>, Index)>),
+    ExpireLockDelays(Vec<(Arc<str>, Index)>),
     /// Creates or invalidates a session.
     #[from]
     Session(session::Operation),
@@ -101,7 +101,7 @@ pub enum Operation {
     /// Sets the timestamp that the history records for the rest of the command.
     Time(Timestamp),
     /// Records that the given server is the leader in the given term.
-    Lead(NodeName, u64),
+    RecordLeader(NodeName, u64),
     /// Sets the failover datacenters of a service name.
     Failover(Box<failover::Operation>),
     /// Resets the zone, with at least the given serial.
@@ -114,23 +114,23 @@ pub enum Reply {
     /// Whether the condition of a check-and-set held.
     Condition(bool),
     /// The results of a transaction.
-    Transaction(txn::Results),
+    Transaction(txn::TxnResults),
 }
 
 /// Why a table rejected an operation. Only append variants, as with [`Reply`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(transparent)]
-pub enum Refusal {
+pub enum StoreError {
     /// The catalog rejected the operation.
-    Catalog(#[from] catalog::Refusal),
+    Catalog(#[from] catalog::CatalogError),
     /// A condition on a key does not hold.
-    Key(#[from] kv::Refusal),
+    Key(#[from] kv::KvError),
     /// A session cannot be created.
-    Session(#[from] session::Refusal),
+    Session(#[from] session::SessionError),
     /// One or more steps of a transaction failed.
-    Transaction(#[from] txn::Refusal),
+    Transaction(#[from] txn::TxnFailures),
     /// A prepared query cannot be changed.
-    Query(#[from] query::Refusal),
+    Query(#[from] query::PreparedQueryError),
 }
 
 /// The part of the state that a blocking query watches.
@@ -139,7 +139,7 @@ pub enum Scope {
     /// Catalog entries. The catalog tracks its own indexes.
     Catalog(catalog::WatchKey),
     /// Rows of any [`Table`].
-    Names(Names),
+    Names(NameScope),
 }
 
 impl Scope {
@@ -158,12 +158,12 @@ impl Operation {
             Self::Catalog(operation) => operation.kind(),
             Self::Coordinate(_) => coordinate::KIND,
             Self::Key(_) => kv::KIND,
-            Self::EndLockDelays(_) => kv::KIND_END_DELAYS,
+            Self::ExpireLockDelays(_) => kv::KIND_EXPIRE_DELAYS,
             Self::Session(_) => session::KIND,
             Self::Transaction(_) => txn::KIND,
             Self::Query(operation) => operation.kind(),
             Self::Time(_) => history::KIND_TIME,
-            Self::Lead(..) => history::KIND_LEAD,
+            Self::RecordLeader(..) => history::KIND_LEAD,
             Self::Failover(_) => failover::KIND,
             Self::Zone(_) => zone::KIND,
         }
@@ -175,57 +175,57 @@ impl Operation {
             || matches!(kind, txn::KIND | history::KIND_LEAD | failover::KIND)
     }
 
-    fn put_fields(&self, fields: &mut Record<'_>) {
+    fn encode_fields(&self, fields: &mut Record<'_>) {
         match self {
-            Self::Catalog(operation) => operation.put_fields(fields),
+            Self::Catalog(operation) => operation.encode_fields(fields),
             Self::Coordinate(locations) => fields.required(locations),
             Self::Key(operation) => fields.required(operation),
-            Self::EndLockDelays(delays) => fields.required(delays),
+            Self::ExpireLockDelays(delays) => fields.required(delays),
             Self::Session(operation) => fields.required(operation),
             Self::Transaction(steps) => fields.required(steps),
             Self::Query(operation) => operation.put_fields(fields),
             Self::Time(time) => fields.required(time),
             Self::Failover(operation) => fields.required(operation),
             Self::Zone(version) => fields.required(version),
-            Self::Lead(leader, term) => {
+            Self::RecordLeader(leader, term) => {
                 fields.required(leader);
                 fields.required(term);
             }
         }
     }
 
-    fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match kind {
             coordinate::KIND => fields.required().map(Self::Coordinate),
             kv::KIND => fields.required().map(Self::Key),
-            kv::KIND_END_DELAYS => fields.required().map(Self::EndLockDelays),
+            kv::KIND_EXPIRE_DELAYS => fields.required().map(Self::ExpireLockDelays),
             session::KIND => fields.required().map(Self::Session),
             txn::KIND => fields.required().map(Self::Transaction),
             query::PUT | query::DELETE => {
                 query::Operation::take_fields(kind, fields).map(Self::Query)
             }
             history::KIND_TIME => fields.required().map(Self::Time),
-            history::KIND_LEAD => Ok(Self::Lead(fields.required()?, fields.required()?)),
+            history::KIND_LEAD => Ok(Self::RecordLeader(fields.required()?, fields.required()?)),
             failover::KIND => fields.required().map(Self::Failover),
             zone::KIND => fields.required().map(Self::Zone),
-            _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
+            _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }
     }
 
     /// Strips optional parts of a kind above `max_kind`. Returns whether anything is left to apply.
-    fn reduce_to(&mut self, newest: u16) -> bool {
+    fn downgrade_to(&mut self, max_kind: u16) -> bool {
         match self {
             Self::Catalog(operation) => {
-                operation.reduce_to(newest);
-                !operation.is_beyond(newest)
+                operation.downgrade_to(max_kind);
+                !operation.is_omitted_for(max_kind)
             }
-            Self::Failover(_) => newest >= failover::KIND,
+            Self::Failover(_) => max_kind >= failover::KIND,
             _ => true,
         }
     }
 
     /// Returns the number of sequential changes, each of which may be rejected.
-    fn steps(&self) -> usize {
+    fn step_count(&self) -> usize {
         match self {
             Self::Transaction(steps) => steps.len(),
             _ => 1,
@@ -233,10 +233,10 @@ impl Operation {
     }
 
     /// Returns whether the operation never changes the state.
-    fn is_inert(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         matches!(
             self,
-            Self::Time(_) | Self::Catalog(catalog::Operation::Own(..))
+            Self::Time(_) | Self::Catalog(catalog::Operation::CheckOwnership(..))
         )
     }
 }
@@ -265,7 +265,7 @@ impl State {
             applied: _,
             catalog: _,
             coordinates,
-            keys,
+            kv,
             sessions,
             queries,
             history,
@@ -280,7 +280,7 @@ impl State {
         ]
         .into_iter();
         single
-            .chain(keys.tables())
+            .chain(kv.tables())
             .chain(sessions.tables())
             .chain(queries.tables())
     }
@@ -290,7 +290,7 @@ impl State {
             applied: _,
             catalog: _,
             coordinates,
-            keys,
+            kv,
             sessions,
             queries,
             history,
@@ -305,17 +305,17 @@ impl State {
         ]
         .into_iter();
         single
-            .chain(keys.tables_mut())
+            .chain(kv.tables_mut())
             .chain(sessions.tables_mut())
             .chain(queries.tables_mut())
     }
 
     /// Returns the table whose rows are stored alongside their nodes in a snapshot.
-    fn annex(&self) -> &impl NodeAnnex {
+    fn node_extension(&self) -> &impl NodeExtension {
         &self.coordinates
     }
 
-    fn annex_mut(&mut self) -> &mut impl NodeAnnex {
+    fn node_extension_mut(&mut self) -> &mut impl NodeExtension {
         &mut self.coordinates
     }
 
@@ -326,8 +326,8 @@ impl State {
         operation: Operation,
         published: &Self,
         changes: &mut Changes,
-    ) -> Result<Option<Reply>, Stop<Refusal>> {
-        let at = &mut At {
+    ) -> Result<Option<Reply>, ApplyError<StoreError>> {
+        let ctx = &mut ApplyContext {
             index: self.applied,
             changed: &mut changes.names,
         };
@@ -335,42 +335,46 @@ impl State {
             Operation::Catalog(operation) => {
                 let catalog = Arc::make_mut(&mut self.catalog);
                 let changes = &mut changes.catalog;
-                let applied = catalog.apply(operation, at.index, &published.catalog, changes);
-                applied.map_err(Stop::widen)?;
+                let applied = catalog.apply(operation, ctx.index, &published.catalog, changes);
+                applied.map_err(ApplyError::widen)?;
             }
             Operation::Coordinate(locations) => {
-                self.coordinates.apply(locations, &self.catalog, at);
+                self.coordinates.apply(locations, &self.catalog, ctx);
             }
             Operation::Key(operation) => {
-                let applied = self.keys.apply(operation, &self.sessions, at);
-                applied.map_err(Stop::refused)?;
+                let applied = self.kv.apply(operation, &self.sessions, ctx);
+                applied.map_err(ApplyError::rejected)?;
             }
-            Operation::EndLockDelays(delays) => self.keys.end_delays(&delays, at),
+            Operation::ExpireLockDelays(delays) => self.kv.expire_delays(&delays, ctx),
             Operation::Session(session::Operation::Create(session)) => {
-                let created = self.sessions.create(*session, &self.catalog, at);
-                created.map_err(Stop::refused)?;
+                let created = self.sessions.create(*session, &self.catalog, ctx);
+                created.map_err(ApplyError::rejected)?;
             }
-            Operation::Session(session::Operation::End(id)) => self.end_session(id, at),
+            Operation::Session(session::Operation::Invalidate(id)) => {
+                self.invalidate_session(id, ctx)
+            }
             Operation::Query(operation) => {
-                let applied = self.queries.apply(operation, &self.sessions, at);
-                applied.map_err(Stop::refused)?;
+                let applied = self.queries.apply(operation, &self.sessions, ctx);
+                applied.map_err(ApplyError::rejected)?;
             }
             Operation::Transaction(steps) => {
-                let results = txn::apply(self, steps, published, changes).map_err(Stop::widen)?;
+                let results =
+                    txn::apply(self, steps, published, changes).map_err(ApplyError::widen)?;
                 return Ok(Some(Reply::Transaction(results)));
             }
-            Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, at),
-            Operation::Zone(version) => self.zone.publish(version, at),
+            Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, ctx),
+            Operation::Zone(version) => self.zone.publish(version, ctx),
             Operation::Time(time) => changes.catalog.time = time,
-            Operation::Lead(leader, term) => {
-                self.history.lead((leader, term), changes.catalog.time, at);
+            Operation::RecordLeader(leader, term) => {
+                self.history
+                    .record_leader((leader, term), changes.catalog.time, ctx);
             }
         }
         for transition in changes.catalog.transitions.drain(..) {
-            self.history.react(&transition, changes.catalog.time, at);
+            self.history.react(&transition, changes.catalog.time, ctx);
         }
         for event in changes.catalog.events.drain(..) {
-            self.react(&event, at);
+            self.react(&event, ctx);
         }
         Ok(None)
     }
@@ -387,31 +391,31 @@ impl State {
         }
         let before = Arc::clone(&self.catalog);
         // Set the batch's marks aside, so that the zone sees only those of this command.
-        let earlier = std::mem::take(&mut changes.catalog.marks);
+        let batch_marks = std::mem::take(&mut changes.catalog.dirty);
         let outcome = command(self, changes);
-        let marks = std::mem::replace(&mut changes.catalog.marks, earlier);
-        let at = &mut At {
+        let marks = std::mem::replace(&mut changes.catalog.dirty, batch_marks);
+        let ctx = &mut ApplyContext {
             index: self.applied,
             changed: &mut changes.names,
         };
         self.zone
-            .revise((&before, &self.catalog), &marks, changes.catalog.time, at);
-        changes.catalog.marks.extend(marks);
+            .revise((&before, &self.catalog), &marks, changes.catalog.time, ctx);
+        changes.catalog.dirty.extend(marks);
         outcome
     }
 
-    fn react(&mut self, event: &NodeEvent, at: &mut At<'_>) {
-        self.coordinates.react(event, at);
-        for id in self.sessions.ended_by(event) {
-            self.end_session(id, at);
+    fn react(&mut self, event: &NodeEvent, ctx: &mut ApplyContext<'_>) {
+        self.coordinates.react(event, ctx);
+        for id in self.sessions.invalidated_by(event) {
+            self.invalidate_session(id, ctx);
         }
     }
 
     /// Removes a session, if it exists, releases its locks and deletes its prepared queries.
-    fn end_session(&mut self, id: SessionId, at: &mut At<'_>) {
-        if let Some(session) = self.sessions.remove(id, at) {
-            self.keys.free(&session, at);
-            self.queries.end_session(id, at);
+    fn invalidate_session(&mut self, id: SessionId, ctx: &mut ApplyContext<'_>) {
+        if let Some(session) = self.sessions.remove(id, ctx) {
+            self.kv.release_session(&session, ctx);
+            self.queries.remove_for_session(id, ctx);
         }
     }
 
@@ -421,20 +425,20 @@ impl State {
         published: &Self,
         changes: &Changes,
         projection: &Projection,
-    ) -> Result<(), Broken> {
-        projection.follow(&published.catalog, &self.catalog, &changes.catalog)
+    ) -> Result<(), InvariantViolation> {
+        projection.publish_changes(&published.catalog, &self.catalog, &changes.catalog)
     }
 
     /// Fills an empty `projection`.
-    fn project_whole(&self, projection: &Projection) {
-        projection.fill(&self.catalog);
+    fn project_all(&self, projection: &Projection) {
+        projection.publish_all(&self.catalog);
     }
 
     /// Prepares this state, restored from a snapshot, to replace `published`. Returns the changes
     /// to project.
-    fn succeed(&mut self, published: &Self) -> Changes {
+    fn take_over_from(&mut self, published: &Self) -> Changes {
         Changes {
-            catalog: catalog::succeed(&published.catalog, Arc::make_mut(&mut self.catalog)),
+            catalog: catalog::take_over(&published.catalog, Arc::make_mut(&mut self.catalog)),
             names: Vec::new(),
         }
     }
@@ -444,12 +448,12 @@ impl State {
 #[derive(Debug, Default)]
 struct Changes {
     catalog: catalog::Changes,
-    names: Vec<Names>,
+    names: Vec<NameScope>,
 }
 
 impl Changes {
     /// Clears the timestamp of the previous command.
-    fn begin_command(&mut self) {
+    fn start_command(&mut self) {
         self.catalog.time = Timestamp::default();
     }
 }

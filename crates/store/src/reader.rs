@@ -31,8 +31,8 @@ impl Reader {
 
     /// Runs a closure on the latest state. Unlike [`Reader::state`], this touches no shared
     /// reference count.
-    pub fn peek<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.shared.state.load())
+    pub fn peek<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+        inspect(&self.shared.state.load())
     }
 
     /// Returns the last log index that is applied and published.

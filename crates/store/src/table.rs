@@ -16,22 +16,22 @@ use smart_default::SmartDefault;
 
 use herald_types::Index;
 
-use super::change::{At, Names};
+use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Record, Stored, StoredError};
 
-/// Bytes of memory that a row uses besides its name and its value's [`Value::heap_octets`].
-const ROW_OCTETS: u64 = 192;
+/// Bytes of memory that a row uses besides its name and its value's [`Value::heap_bytes`].
+const ROW_OVERHEAD_BYTES: u64 = 192;
 
 /// Values by name. `NUMBER` identifies the table in scopes and snapshots, and is never reused.
 #[derive(Clone, Debug, SmartDefault)]
-pub struct Table<const NUMBER: u16, V, const TOMBSTONES_MAX: usize = 0> {
+pub struct Table<const NUMBER: u16, V, const MAX_TOMBSTONES: usize = 0> {
     rows: OrdMap<Arc<str>, Arc<Row<V>>>,
     tombstones: OrdMap<Arc<str>, Index>,
     /// Index of the last change.
-    pub(super) changed: Index,
+    pub(super) last_change: Index,
     /// Index of the last removal that has no tombstone.
-    pub(super) removed: Index,
-    octets: u64,
+    pub(super) last_pruned: Index,
+    bytes: u64,
 }
 
 /// A row of a [`Table`].
@@ -46,7 +46,7 @@ pub struct Row<V> {
 /// A type that a [`Table`] can hold.
 pub trait Value {
     /// Returns the bytes that the value's strings and lists occupy on the heap.
-    fn heap_octets(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         0
     }
 }
@@ -56,25 +56,25 @@ impl Value for Duration {}
 
 /// Estimates the memory of a row from the size of its name and value. The estimate is the same on
 /// all servers.
-pub(super) fn row_octets(octets: usize) -> u64 {
-    ROW_OCTETS + octets as u64
+pub(super) fn row_bytes(bytes: usize) -> u64 {
+    ROW_OVERHEAD_BYTES + bytes as u64
 }
 
-impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, TOMBSTONES_MAX> {
+impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, MAX_TOMBSTONES> {
     /// Returns the scope of one row, for a blocking query.
-    pub fn one(name: &str) -> Names {
-        Names {
+    pub fn name_scope(name: &str) -> NameScope {
+        NameScope {
             table: NUMBER,
-            text: Bytes::copy_from_slice(name.as_bytes()),
+            name: Bytes::copy_from_slice(name.as_bytes()),
             is_prefix: false,
         }
     }
 
     /// Returns the scope of all rows with a prefix, for a blocking query.
-    pub fn below(prefix: &str) -> Names {
-        Names {
+    pub fn prefix_scope(prefix: &str) -> NameScope {
+        NameScope {
             is_prefix: true,
-            ..Self::one(prefix)
+            ..Self::name_scope(prefix)
         }
     }
 
@@ -94,58 +94,58 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
     }
 
     /// Estimates the memory of the rows, in octets.
-    pub fn octets(&self) -> u64 {
-        self.octets
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Adds or replaces a row.
-    pub(super) fn put(&mut self, name: &str, value: V, at: &mut At<'_>) {
+    pub(super) fn put(&mut self, name: &str, value: V, ctx: &mut ApplyContext<'_>) {
         // The new row's index supersedes its tombstone. Check first, because `remove` copies tree
         // nodes even on a miss.
         if self.tombstones.contains_key(name) {
             self.tombstones.remove(name);
         }
-        self.restore(name, value, at.index);
-        self.note(name, at);
+        self.restore(name, value, ctx.index);
+        self.record_change(name, ctx);
     }
 
     /// Removes a row, if it is there.
-    pub(super) fn remove(&mut self, name: &str, at: &mut At<'_>) {
+    pub(super) fn remove(&mut self, name: &str, ctx: &mut ApplyContext<'_>) {
         let Some((name, row)) = self.rows.remove_with_key(name) else {
             return;
         };
-        self.octets -= row_octets(name.len() + row.value.heap_octets());
-        self.note(&name, at);
-        self.tombstones.insert(name, at.index);
-        if self.tombstones.len() > TOMBSTONES_MAX {
-            self.forget_older_half();
+        self.bytes -= row_bytes(name.len() + row.value.heap_bytes());
+        self.record_change(&name, ctx);
+        self.tombstones.insert(name, ctx.index);
+        if self.tombstones.len() > MAX_TOMBSTONES {
+            self.prune_tombstones();
         }
     }
 
     /// Inserts a row without recording a change, as when loading a snapshot.
     pub(super) fn restore(&mut self, name: &str, value: V, modify_index: Index) {
-        self.octets += row_octets(name.len() + value.heap_octets());
+        self.bytes += row_bytes(name.len() + value.heap_bytes());
         let row = Row {
             value,
             modify_index,
         };
         if let Some(old) = self.rows.insert(name.into(), Arc::new(row)) {
-            self.octets -= row_octets(name.len() + old.value.heap_octets());
+            self.bytes -= row_bytes(name.len() + old.value.heap_bytes());
         }
     }
 
     /// Drops the older half of the tombstones. Pruning is done in bulk because each pass may raise
     /// the index of all missing names and prefixes.
-    fn forget_older_half(&mut self) {
+    fn prune_tombstones(&mut self) {
         let mut indexes: Vec<_> = self.tombstones.values().copied().collect();
-        self.removed = *indexes.select_nth_unstable(TOMBSTONES_MAX / 2).1;
+        self.last_pruned = *indexes.select_nth_unstable(MAX_TOMBSTONES / 2).1;
         let all = std::mem::take(&mut self.tombstones).into_iter();
-        self.tombstones = all.filter(|(_, index)| *index > self.removed).collect();
+        self.tombstones = all.filter(|(_, index)| *index > self.last_pruned).collect();
     }
 
-    fn note(&mut self, name: &str, at: &mut At<'_>) {
-        self.changed = at.index;
-        at.changed.push(Self::one(name));
+    fn record_change(&mut self, name: &str, ctx: &mut ApplyContext<'_>) {
+        self.last_change = ctx.index;
+        ctx.changed.push(Self::name_scope(name));
     }
 }
 
@@ -155,14 +155,14 @@ fn range<'a, V>(
     map: &'a OrdMap<Arc<str>, V>,
     prefix: &'a str,
 ) -> impl Iterator<Item = (&'a str, &'a V)> {
-    let end = successor(prefix);
+    let end = prefix_end(prefix);
     let end = end.as_deref().map_or(Unbounded, Excluded);
     let rows = map.range::<_, str>((Included(prefix), end));
     rows.map(|(name, value)| (&**name, value))
 }
 
 /// Returns the first string that sorts after all strings with `prefix`, if there is one.
-fn successor(prefix: &str) -> Option<String> {
+fn prefix_end(prefix: &str) -> Option<String> {
     let mut text = prefix.trim_end_matches(char::MAX).to_owned();
     let last = text.pop()?;
     text.extend((last..=char::MAX).nth(1));
@@ -177,7 +177,7 @@ pub(super) trait AnyTable {
     fn number(&self) -> u16;
 
     /// Returns the last index that changed `names`, or 0 if they belong to another table.
-    fn index_of(&self, names: &Names) -> Index;
+    fn index_of(&self, names: &NameScope) -> Index;
 
     /// Writes the table's snapshot entries. An unused table writes none, so that older releases can
     /// read the snapshot.
@@ -187,35 +187,40 @@ pub(super) trait AnyTable {
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError>;
 }
 
-impl<const NUMBER: u16, V: Value + Stored, const TOMBSTONES_MAX: usize> AnyTable
-    for Table<NUMBER, V, TOMBSTONES_MAX>
+impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
+    for Table<NUMBER, V, MAX_TOMBSTONES>
 {
     fn number(&self) -> u16 {
         NUMBER
     }
 
-    fn index_of(&self, names: &Names) -> Index {
+    fn index_of(&self, names: &NameScope) -> Index {
         if names.table != NUMBER {
             return Index::ZERO;
         }
-        let text = str::from_utf8(&names.text).unwrap_or_default();
+        let text = str::from_utf8(&names.name).unwrap_or_default();
         if !names.is_prefix {
-            let removed = || self.tombstones.get(text).copied().unwrap_or(self.removed);
+            let removed = || {
+                self.tombstones
+                    .get(text)
+                    .copied()
+                    .unwrap_or(self.last_pruned)
+            };
             return self.get(text).map_or_else(removed, |row| row.modify_index);
         }
         if text.is_empty() {
-            return self.changed;
+            return self.last_change;
         }
         let removals = range(&self.tombstones, text).map(|(_, index)| *index);
         let changes = self.list(text).map(|(_, row)| row.modify_index);
-        changes.chain(removals).fold(self.removed, Index::max)
+        changes.chain(removals).fold(self.last_pruned, Index::max)
     }
 
     fn save(&self, out: &mut EntrySink<'_>) -> io::Result<()> {
-        if self.changed != Index::ZERO {
+        if self.last_change != Index::ZERO {
             let tombstones: Vec<_> = self.tombstones.clone().into_iter().collect();
             out(&|fields| {
-                fields.required(&(self.changed, self.removed));
+                fields.required(&(self.last_change, self.last_pruned));
                 fields.field(&tombstones);
             })?;
         }
@@ -231,8 +236,8 @@ impl<const NUMBER: u16, V: Value + Stored, const TOMBSTONES_MAX: usize> AnyTable
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
         entry.record("octets after the last field of a row", |fields| {
             // The first entry of a section holds the indexes and tombstones; the rest are rows.
-            if self.changed == Index::ZERO {
-                (self.changed, self.removed) = fields.required()?;
+            if self.last_change == Index::ZERO {
+                (self.last_change, self.last_pruned) = fields.required()?;
                 self.tombstones = fields.field::<Vec<(Arc<str>, Index)>>()?.into();
             } else {
                 self.restore(fields.text()?, fields.required()?, fields.required()?);
@@ -256,16 +261,16 @@ mod tests {
         let (mut table, changed) = (Numbers::default(), &mut Vec::new());
         for (number, name) in (1..).zip(["a/1", "a/2", "b", "a"]) {
             let index = Index(number);
-            table.put(name, number, &mut At { index, changed });
+            table.put(name, number, &mut ApplyContext { index, changed });
         }
         table
     }
 
-    fn remove(table: &mut Numbers, name: &str) -> Vec<Names> {
+    fn remove(table: &mut Numbers, name: &str) -> Vec<NameScope> {
         let mut changed = Vec::new();
         table.remove(
             name,
-            &mut At {
+            &mut ApplyContext {
                 index: Index(9),
                 changed: &mut changed,
             },
@@ -278,14 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_and_a_prefix_have_their_own_indexes() {
+    fn names_and_prefixes_have_separate_indexes() {
         let names = [
-            Numbers::one("a/"),
-            Numbers::one("a/1"),
-            Numbers::below("a/"),
-            Numbers::below("b"),
-            Numbers::below(""),
-            Table::<17, u64>::below(""),
+            Numbers::name_scope("a/"),
+            Numbers::name_scope("a/1"),
+            Numbers::prefix_scope("a/"),
+            Numbers::prefix_scope("b"),
+            Numbers::prefix_scope(""),
+            Table::<17, u64>::prefix_scope(""),
         ];
         assert_eq!(
             names.map(|names| filled().index_of(&names).0),
@@ -294,40 +299,40 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_raises_the_index_and_wakes_the_name_and_its_prefixes_alone() {
+    fn removal_raises_index_and_wakes_only_name_and_prefixes() {
         let mut table = filled();
         assert_eq!(remove(&mut table, "none"), []);
-        let mut expected = ["", "a", "a/", "a/2"].map(Numbers::below).to_vec();
-        expected.push(Numbers::one("a/2"));
+        let mut expected = ["", "a", "a/", "a/2"].map(Numbers::prefix_scope).to_vec();
+        expected.push(Numbers::name_scope("a/2"));
         assert_eq!(remove(&mut table, "a/2"), expected);
         assert!(
             expected
                 .iter()
                 .all(|names| table.index_of(names) == Index(9))
         );
-        assert_eq!(table.index_of(&Numbers::one("a/1")), Index(1));
+        assert_eq!(table.index_of(&Numbers::name_scope("a/1")), Index(1));
     }
 
     #[test]
-    fn a_removal_moves_no_other_index_until_its_tombstone_is_dropped() {
+    fn removal_leaves_other_indexes_until_tombstone_is_pruned() {
         type Remembering = Table<16, u64, 4>;
         let (mut table, changed) = (Remembering::default(), &mut Vec::new());
         let mut seen = Vec::new();
         for number in 1..=8 {
             let (name, index) = (format!("a/{number}"), Index(number));
-            table.put(&name, 0, &mut At { index, changed });
-            table.remove(&name, &mut At { index, changed });
-            assert_eq!(table.index_of(&Remembering::below("a/")), index);
-            seen.push(table.index_of(&Remembering::below("b")).0);
+            table.put(&name, 0, &mut ApplyContext { index, changed });
+            table.remove(&name, &mut ApplyContext { index, changed });
+            assert_eq!(table.index_of(&Remembering::prefix_scope("a/")), index);
+            seen.push(table.index_of(&Remembering::prefix_scope("b")).0);
         }
         assert_eq!(seen, [0, 0, 0, 0, 3, 3, 3, 6]);
-        assert_eq!(table.index_of(&Remembering::one("a/1")), Index(6));
-        assert_eq!((table.tombstones.len(), table.octets()), (2, 0));
+        assert_eq!(table.index_of(&Remembering::name_scope("a/1")), Index(6));
+        assert_eq!((table.tombstones.len(), table.bytes()), (2, 0));
     }
 
     proptest::proptest! {
         #[test]
-        fn a_list_has_exactly_the_names_with_its_prefix(
+        fn list_returns_exactly_the_names_with_prefix(
             names in proptest::collection::btree_set("[ab\u{7f}\u{d7ff}\u{e000}\u{10ffff}]{1,4}", 0..200),
             prefix in "[ab\u{7f}\u{d7ff}\u{10ffff}]{0,3}",
         ) {
@@ -341,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_comes_back_from_its_entries_and_an_unused_one_has_none() {
+    fn table_round_trips_and_unused_table_saves_nothing() {
         let save = |table: &Numbers| {
             let mut out = Encoder::default();
             table
@@ -350,13 +355,13 @@ mod tests {
                     Ok(())
                 })
                 .unwrap();
-            out.into_octets()
+            out.into_bytes()
         };
         assert!(save(&Numbers::default()).is_empty());
         let (mut table, mut loaded) = (filled(), Numbers::default());
         remove(&mut table, "b");
-        let octets = save(&table);
-        let mut from = Decoder::new(&octets, 0);
+        let bytes = save(&table);
+        let mut from = Decoder::new(&bytes, 0);
         while !from.is_empty() {
             loaded.load(&mut from).unwrap();
         }

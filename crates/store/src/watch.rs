@@ -38,15 +38,15 @@ impl Watches {
         if let Some(shape) = key.shape() {
             *self.lock_shapes().entry(shape).or_default() += 1;
         }
-        let waiting = {
+        let wait_list = {
             let entry = self.lists.entry(key.clone()).or_default();
             // Increment under the shard lock, so that the entry cannot be removed in between.
             entry.watchers.fetch_add(1, Ordering::Relaxed);
             Arc::clone(&entry)
         };
         Watcher {
-            seen: waiting.changes.load(Ordering::Acquire),
-            waiting,
+            seen: wait_list.changes.load(Ordering::Acquire),
+            wait_list,
             watches: Arc::clone(self),
             key: key.clone(),
         }
@@ -93,7 +93,7 @@ impl Watches {
 pub struct Watcher {
     watches: Arc<Watches>,
     key: Scope,
-    waiting: Arc<WaitList>,
+    wait_list: Arc<WaitList>,
     seen: u64,
 }
 
@@ -104,8 +104,8 @@ impl Watcher {
         loop {
             // Create the future before reading the counter, so that a wake-up in between is not
             // lost.
-            let notified = self.waiting.changed.notified();
-            let changes = self.waiting.changes.load(Ordering::Acquire);
+            let notified = self.wait_list.changed.notified();
+            let changes = self.wait_list.changes.load(Ordering::Acquire);
             if changes != self.seen {
                 self.seen = changes;
                 return;
@@ -117,7 +117,7 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.waiting.watchers.fetch_sub(1, Ordering::Relaxed);
+        self.wait_list.watchers.fetch_sub(1, Ordering::Relaxed);
         let unused =
             |_: &Scope, waiting: &mut Arc<WaitList>| waiting.watchers.load(Ordering::Relaxed) == 0;
         self.watches.lists.remove_if_mut(&self.key, unused);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_go_with_their_last_watcher() {
+    async fn entry_is_removed_with_its_last_watcher() {
         let watches = Arc::new(Watches::default());
         let (first, second) = (watches.watch(&key("web")), watches.watch(&key("web")));
         drop(first);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_abandoned_wait_can_be_taken_up_again() {
+    async fn cancelled_wait_can_be_resumed() {
         let watches = Arc::new(Watches::default());
         let mut web = watches.watch(&key("web"));
         tokio::select! {

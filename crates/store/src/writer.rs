@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 
 use herald_types::Index;
 
-use super::change::{Broken, Names, Stop};
+use super::change::{ApplyError, InvariantViolation, NameScope};
 use super::command::{Command, Outcome};
 use super::reader::{Publication, Reader};
 use super::{Changes, Operation, Projection, Scope, State};
@@ -25,7 +25,7 @@ use super::{Changes, Operation, Projection, Scope, State};
 /// while DNS keeps answering from memory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the state is corrupt at index {index}: {what}")]
-pub struct Corrupt {
+pub struct CorruptState {
     /// The log index at which the violation was detected.
     pub index: Index,
     /// The violated invariant.
@@ -70,8 +70,8 @@ impl Writer {
     /// Applies committed commands in log order and publishes once.
     ///
     /// # Errors
-    /// [`Corrupt`]: nothing of the batch is published.
-    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<Vec<Outcome>, Corrupt> {
+    /// [`CorruptState`]: nothing of the batch is published.
+    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<Vec<Outcome>, CorruptState> {
         let mut changes = Changes::default();
         let outcomes = batch
             .into_iter()
@@ -81,7 +81,7 @@ impl Writer {
         let before = self.publish(&changes)?;
         // A watcher that registers after this check loads the state that was just published.
         if !self.shared.watches.is_empty() {
-            let keys = changes.catalog.keys.into_iter().map(Scope::Catalog);
+            let keys = changes.catalog.watch_keys.into_iter().map(Scope::Catalog);
             self.wake(&before, keys.collect::<HashSet<_>>());
             self.wake_names(&changes.names);
         }
@@ -91,19 +91,19 @@ impl Writer {
     /// Replaces the state with that of a snapshot, and wakes all watchers whose scope differs.
     ///
     /// # Errors
-    /// [`Corrupt`]: `state` is older than what is applied, or differs at the same index; nothing changed.
-    pub fn install(&mut self, mut state: State) -> Result<(), Corrupt> {
-        let (index, here) = (state.applied, self.state.applied);
-        if index < here {
-            let what = Broken("a snapshot that is older than what is applied");
+    /// [`CorruptState`]: `state` is older than what is applied, or differs at the same index; nothing changed.
+    pub fn install(&mut self, mut state: State) -> Result<(), CorruptState> {
+        let (index, applied_index) = (state.applied, self.state.applied);
+        if index < applied_index {
+            let what = InvariantViolation("a snapshot that is older than what is applied");
             return Err(corrupt(index, what));
         }
-        if index == here {
-            let what = Broken("a snapshot that differs from what the log gave");
+        if index == applied_index {
+            let what = InvariantViolation("a snapshot that differs from what the log gave");
             let is_equal = state.digest() == self.state.digest();
             return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
         }
-        let changes = state.succeed(&self.published);
+        let changes = state.take_over_from(&self.published);
         self.state = state;
         let before = self.publish(&changes)?;
         self.wake(&before, self.shared.watches.keys());
@@ -113,10 +113,10 @@ impl Writer {
     /// Starts recovery from the state of a snapshot, or from an empty state.
     ///
     /// # Errors
-    /// [`Corrupt`]: another state has already been published.
-    pub fn recover(mut self, state: State) -> Result<Recovery, Corrupt> {
+    /// [`CorruptState`]: another state has already been published.
+    pub fn recover(mut self, state: State) -> Result<Recovery, CorruptState> {
         if self.published.applied != Index::ZERO {
-            let what = Broken("what was kept comes after something was published");
+            let what = InvariantViolation("what was kept comes after something was published");
             return Err(corrupt(state.applied, what));
         }
         self.state = state;
@@ -128,25 +128,25 @@ impl Writer {
         index: Index,
         command: Command,
         changes: &mut Changes,
-    ) -> Result<Outcome, Corrupt> {
+    ) -> Result<Outcome, CorruptState> {
         if index <= self.state.applied {
-            let what = Broken("an entry that is not after the last one");
+            let what = InvariantViolation("an entry that is not after the last one");
             return Err(corrupt(index, what));
         }
         self.state.applied = index;
-        changes.begin_command();
+        changes.start_command();
         let published = &self.published;
         let applied = self.state.with_revision(changes, |state, changes| {
             apply_all(state, command.operations, published, changes)
         });
-        applied.map_err(|broken| corrupt(index, broken))
+        applied.map_err(|violation| corrupt(index, violation))
     }
 
     /// Publishes the projection and then the state. Returns the previous state.
-    fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, Corrupt> {
+    fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, CorruptState> {
         let projection = &self.shared.projection;
-        if let Err(broken) = self.state.project(&self.published, changes, projection) {
-            let error = corrupt(self.state.applied, broken);
+        if let Err(violation) = self.state.project(&self.published, changes, projection) {
+            let error = corrupt(self.state.applied, violation);
             self.roll_back();
             return Err(error);
         }
@@ -171,7 +171,7 @@ impl Writer {
 
     /// Wakes the watchers of changed names and of their prefixes, once each. Indexes are not
     /// compared, because computing that of a prefix takes a scan.
-    fn wake_names(&self, changed: &[Names]) {
+    fn wake_names(&self, changed: &[NameScope]) {
         let (watches, mut woken) = (&self.shared.watches, HashSet::new());
         let shapes = watches.shapes();
         for names in changed.iter().flat_map(|name| name.enclosing(&shapes)) {
@@ -196,8 +196,8 @@ impl Recovery {
     /// Replays commands that were committed before startup, in log order.
     ///
     /// # Errors
-    /// [`Corrupt`]: the recovered state is unusable.
-    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), Corrupt> {
+    /// [`CorruptState`]: the recovered state is unusable.
+    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), CorruptState> {
         let mut changes = Changes::default();
         for (index, command) in batch {
             self.writer.apply_one(index, command, &mut changes)?;
@@ -208,7 +208,7 @@ impl Recovery {
     /// Publishes the state.
     pub fn finish(self) -> Writer {
         let mut writer = self.writer;
-        writer.state.project_whole(&writer.shared.projection);
+        writer.state.project_all(&writer.shared.projection);
         writer.publish_state();
         writer
     }
@@ -220,23 +220,23 @@ fn apply_all(
     operations: Vec<Operation>,
     published: &State,
     changes: &mut Changes,
-) -> Result<Outcome, Broken> {
+) -> Result<Outcome, InvariantViolation> {
     // A single step is rejected before it mutates anything. Only several steps need a copy to roll
     // back to.
-    let changing = operations.iter().skip_while(|it| it.is_inert());
-    let steps: usize = changing.map(Operation::steps).sum();
+    let changing = operations.iter().skip_while(|it| it.is_read_only());
+    let steps: usize = changing.map(Operation::step_count).sum();
     let before = (steps > 1).then(|| state.clone());
-    let (noted, mut replies) = (changes.names.len(), Vec::new());
+    let (names_len, mut replies) = (changes.names.len(), Vec::new());
     for operation in operations {
         match state.apply(operation, published, changes) {
             Ok(reply) => replies.extend(reply),
-            Err(Stop::Broken(broken)) => return Err(broken),
-            Err(Stop::Refused(refusal)) => {
+            Err(ApplyError::Invariant(violation)) => return Err(violation),
+            Err(ApplyError::Rejected(error)) => {
                 if let Some(before) = before {
                     *state = before;
-                    changes.names.truncate(noted);
+                    changes.names.truncate(names_len);
                 }
-                return Ok(Outcome::Refused(refusal));
+                return Ok(Outcome::Refused(error));
             }
         }
     }
@@ -244,8 +244,8 @@ fn apply_all(
     Ok(Outcome::Applied { index, replies })
 }
 
-fn corrupt(index: Index, Broken(what): Broken) -> Corrupt {
-    Corrupt {
+fn corrupt(index: Index, InvariantViolation(what): InvariantViolation) -> CorruptState {
+    CorruptState {
         index,
         what: what.to_owned(),
     }

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 /// Maximum length of a host name in bytes, excluding a trailing dot (RFC 1035 §2.3.4).
-const HOST_OCTETS_MAX: usize = 253;
+const MAX_HOST_BYTES: usize = 253;
 /// Maximum length of one label of a host name, in bytes.
-const LABEL_OCTETS_MAX: usize = 63;
+const MAX_LABEL_BYTES: usize = 63;
 
 /// A registered address: empty, an IP address, or any other string, which DNS serves as a host name
 /// (CNAME).
@@ -42,10 +42,10 @@ impl FromStr for Address {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let address = Self::from_text(text);
-        match address.host().and_then(complaint) {
+        match address.host().and_then(host_name_problem) {
             None => Ok(address),
             Some(problem) => Err(AddressError {
-                text: text.chars().take(HOST_OCTETS_MAX).collect(),
+                text: text.chars().take(MAX_HOST_BYTES).collect(),
                 problem,
             }),
         }
@@ -53,12 +53,12 @@ impl FromStr for Address {
 }
 
 /// Explains why `host` is not a valid host name, or returns `None` if it is one.
-fn complaint(host: &str) -> Option<String> {
+fn host_name_problem(host: &str) -> Option<String> {
     let bare = host.strip_suffix('.').unwrap_or(host);
     let port = bare.rsplit_once(':').map(|(_, port)| port);
     let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
-    let allowed = |character: char| character.is_alphanumeric() || "-_.".contains(character);
-    let number = |label: &str| label.bytes().all(|octet| octet.is_ascii_digit());
+    let is_allowed = |character: char| character.is_alphanumeric() || "-_.".contains(character);
+    let is_numeric = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
     // Look for common errors first, so that the message is more useful than "bad character".
     let problem = if bare.contains("://") {
         "it is a URL, only its host belongs here"
@@ -70,19 +70,19 @@ fn complaint(host: &str) -> Option<String> {
         "the port belongs in a separate field"
     } else if bare.contains(':') && bare.contains('%') {
         "a zone ID is only meaningful on the local machine"
-    } else if let Some(character) = bare.chars().find(|character| !allowed(*character)) {
+    } else if let Some(character) = bare.chars().find(|character| !is_allowed(*character)) {
         return Some(format!("it has the character {character:?}"));
-    } else if bare.len() > HOST_OCTETS_MAX {
+    } else if bare.len() > MAX_HOST_BYTES {
         return Some(format!(
-            "it has {} octets, at most {HOST_OCTETS_MAX} are allowed",
+            "it has {} octets, at most {MAX_HOST_BYTES} are allowed",
             bare.len()
         ));
     } else if bare
         .split('.')
-        .any(|label| !(1..=LABEL_OCTETS_MAX).contains(&label.len()))
+        .any(|label| !(1..=MAX_LABEL_BYTES).contains(&label.len()))
     {
         "each label must have 1 to 63 bytes"
-    } else if bare.contains('.') && bare.split('.').all(number) {
+    } else if bare.contains('.') && bare.split('.').all(is_numeric) {
         "an IPv4 address has four numbers of 0 to 255"
     } else {
         return None;
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_registered_text_is_kept() {
+    fn registered_string_is_preserved() {
         for text in [
             "",
             "10.0.0.1",
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_the_reason() {
+    fn invalid_address_is_rejected_with_reason() {
         for (text, reason) in [
             ("http://localhost", "is a URL"),
             ("${HOST_IP}", "placeholder"),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_and_host_names_are_taken_as_they_are() {
+    fn valid_addresses_and_host_names_parse_unchanged() {
         for text in [
             "",
             "10.0.0.1",

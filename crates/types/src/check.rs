@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use strum::{Display, EnumString, IntoStaticStr};
 
-use super::{CheckId, Rest, ServiceId};
+use super::{CheckId, PassthroughFields, ServiceId};
 
 /// ID of the check that the servers maintain for every member to report whether its agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
@@ -100,7 +100,7 @@ pub enum CheckType {
 
 impl CheckType {
     /// Parses the type name that an agent reports. Returns `None` for an unknown name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         name.parse().ok().filter(|known| *known != Self::Unknown)
     }
 
@@ -152,7 +152,7 @@ pub struct Check {
     /// Details given through the catalog API.
     pub definition: Option<Box<CheckDefinition>>,
     /// Passthrough fields sent by the agent, if any.
-    pub rest: Option<Rest>,
+    pub passthrough: Option<PassthroughFields>,
 }
 
 impl Check {

@@ -26,7 +26,7 @@ pub enum CoordinateError {
     Dimensions,
     /// A component is infinite or NaN.
     #[error("invalid coordinate")]
-    Numbers,
+    NotFinite,
 }
 
 impl Coordinate {
@@ -34,7 +34,7 @@ impl Coordinate {
     pub const DIMENSIONS: usize = 8;
 
     /// The coordinate of a node that has no measurements yet.
-    pub const START: Self = Self {
+    pub const ORIGIN: Self = Self {
         vector: [0.0; Self::DIMENSIONS],
         error: 1.5,
         adjustment: 0.0,
@@ -59,18 +59,20 @@ impl Coordinate {
             height,
         };
         let valid = coordinate.is_valid();
-        valid.then_some(coordinate).ok_or(CoordinateError::Numbers)
+        valid
+            .then_some(coordinate)
+            .ok_or(CoordinateError::NotFinite)
     }
 
     /// Whether all components are finite.
     pub fn is_valid(&self) -> bool {
-        self.numbers().all(f64::is_finite)
+        self.components().all(f64::is_finite)
     }
 
     /// Estimates the round-trip time between two nodes. Saturates at `Duration::MAX` for absurd
     /// values.
     pub fn distance(&self, other: &Self) -> Duration {
-        let raw = self.span(other) + self.height + other.height;
+        let raw = self.euclidean_distance(other) + self.height + other.height;
         // Adjustments can be negative, but a round-trip time cannot.
         let adjusted = raw + self.adjustment + other.adjustment;
         let seconds = if adjusted > 0.0 { adjusted } else { raw };
@@ -79,20 +81,20 @@ impl Coordinate {
 
     /// Returns an upper bound on how much the distance to any other node has changed since
     /// `earlier`.
-    pub fn shift(&self, earlier: &Self) -> Duration {
+    pub fn drift_since(&self, earlier: &Self) -> Duration {
         let offset = |it: &Self| it.height + it.adjustment;
-        let seconds = self.span(earlier) + (offset(self) - offset(earlier)).abs();
+        let seconds = self.euclidean_distance(earlier) + (offset(self) - offset(earlier)).abs();
         Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
     }
 
     /// Returns the Euclidean distance between the two vectors.
-    fn span(&self, other: &Self) -> f64 {
+    fn euclidean_distance(&self, other: &Self) -> f64 {
         let pairs = self.vector.iter().zip(&other.vector);
         let square: f64 = pairs.map(|(own, other)| (own - other).powi(2)).sum();
         square.sqrt()
     }
 
-    fn numbers(&self) -> impl Iterator<Item = f64> {
+    fn components(&self) -> impl Iterator<Item = f64> {
         let others = [self.error, self.adjustment, self.height];
         self.vector.into_iter().chain(others)
     }
@@ -100,15 +102,15 @@ impl Coordinate {
 
 impl Default for Coordinate {
     fn default() -> Self {
-        Self::START
+        Self::ORIGIN
     }
 }
 
 impl PartialEq for Coordinate {
     fn eq(&self, other: &Self) -> bool {
-        self.numbers()
+        self.components()
             .map(f64::to_bits)
-            .eq(other.numbers().map(f64::to_bits))
+            .eq(other.components().map(f64::to_bits))
     }
 }
 impl Eq for Coordinate {}
@@ -118,20 +120,20 @@ mod tests {
     use super::*;
 
     fn at(first: f64) -> Coordinate {
-        let mut coordinate = Coordinate::START;
+        let mut coordinate = Coordinate::ORIGIN;
         coordinate.vector[0] = first;
         coordinate
     }
 
     #[test]
-    fn the_distance_is_the_space_between_and_both_heights() {
+    fn distance_includes_both_heights() {
         let distance = at(0.03).distance(&at(-0.01));
         assert_eq!(distance, Duration::from_micros(40_020));
         assert_eq!(at(0.03).distance(&at(0.03)), Duration::from_micros(20));
     }
 
     #[test]
-    fn adjustments_count_unless_they_leave_nothing() {
+    fn adjustments_apply_unless_distance_would_be_negative() {
         let adjusted = |adjustment| Coordinate {
             adjustment,
             ..at(0.03)
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_no_network_has_do_no_harm() {
+    fn extreme_values_saturate() {
         assert_eq!(at(f64::MAX).distance(&at(f64::MIN)), Duration::MAX);
         assert_eq!(at(1e300).distance(&at(0.0)), Duration::MAX);
         let below = Coordinate {
@@ -154,29 +156,29 @@ mod tests {
     }
 
     #[test]
-    fn only_finite_numbers_in_eight_dimensions_are_a_coordinate() {
+    fn coordinate_needs_eight_finite_dimensions() {
         assert_eq!(
             Coordinate::new(&[0.0; 8], 1.5, 0.0, 1e-5),
-            Ok(Coordinate::START)
+            Ok(Coordinate::ORIGIN)
         );
         for vector in [&[0.0; 7][..], &[0.0; 9], &[]] {
-            let refused = Coordinate::new(vector, 1.5, 0.0, 1e-5);
-            assert_eq!(refused, Err(CoordinateError::Dimensions));
+            let result = Coordinate::new(vector, 1.5, 0.0, 1e-5);
+            assert_eq!(result, Err(CoordinateError::Dimensions));
         }
         for number in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
-            for refused in [
+            for result in [
                 Coordinate::new(&[number; 8], 1.5, 0.0, 1e-5),
                 Coordinate::new(&[0.0; 8], number, 0.0, 1e-5),
                 Coordinate::new(&[0.0; 8], 1.5, number, 1e-5),
                 Coordinate::new(&[0.0; 8], 1.5, 0.0, number),
             ] {
-                assert_eq!(refused, Err(CoordinateError::Numbers));
+                assert_eq!(result, Err(CoordinateError::NotFinite));
             }
         }
     }
 
     #[test]
-    fn equal_means_equal_bits() {
+    fn equality_is_bitwise() {
         assert_eq!(at(0.5), at(0.5));
         assert_ne!(at(0.0), at(-0.0));
         assert_eq!(at(f64::NAN), at(f64::NAN));

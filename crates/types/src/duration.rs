@@ -10,17 +10,17 @@ const SECOND: u128 = 1_000_000_000;
 const MINUTE: u128 = 60 * SECOND;
 const HOUR: u128 = 60 * MINUTE;
 /// Maximum duration in nanoseconds: 63 bits, or about 292 years.
-const NANOSECONDS_MAX: u128 = i64::MAX as u128;
+const MAX_NANOSECONDS: u128 = i64::MAX as u128;
 /// Number of significant fractional digits. A nanosecond is 1e-9 seconds, or 3e-13 hours.
-const FRACTION_DIGITS_MAX: usize = 15;
+const MAX_FRACTION_DIGITS: usize = 15;
 
 /// A duration that may be negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Span {
+pub enum SignedDuration {
     /// Zero or more.
-    Forward(Duration),
+    NonNegative(Duration),
     /// Less than zero. Holds the absolute value.
-    Backward(Duration),
+    Negative(Duration),
 }
 
 /// The string is not a valid duration.
@@ -53,7 +53,7 @@ pub enum DurationError {
 ///
 /// # Errors
 /// [`DurationError`].
-pub fn parse(text: &str) -> Result<Span, DurationError> {
+pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
     let (negative, unsigned) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -62,15 +62,15 @@ pub fn parse(text: &str) -> Result<Span, DurationError> {
     let nanoseconds = if unsigned == "0" {
         0
     } else {
-        sum(text, unsigned)?
+        sum_components(text, unsigned)?
     };
     let seconds = u64::try_from(nanoseconds / SECOND).map_err(|_| invalid(text))?;
     let rest = u32::try_from(nanoseconds % SECOND).map_err(|_| invalid(text))?;
     let length = Duration::new(seconds, rest);
     Ok(if negative && nanoseconds > 0 {
-        Span::Backward(length)
+        SignedDuration::Negative(length)
     } else {
-        Span::Forward(length)
+        SignedDuration::NonNegative(length)
     })
 }
 
@@ -114,21 +114,22 @@ fn invalid(text: &str) -> DurationError {
 }
 
 /// Sums the components of a string such as `1h30m`, in nanoseconds.
-fn sum(text: &str, unsigned: &str) -> Result<u128, DurationError> {
+fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
     let mut rest = unsigned;
     let mut total = 0_u128;
     if rest.is_empty() {
         return Err(invalid(text));
     }
     while !rest.is_empty() {
-        let (number, after) = split(rest, |character| {
+        let (number, after) = split_while(rest, |character| {
             character.is_ascii_digit() || character == '.'
         });
-        let (unit, after) = split(after, |character| {
+        let (unit, after) = split_while(after, |character| {
             !character.is_ascii_digit() && character != '.'
         });
-        total += scaled(number, unit_of(unit, text, number)?).ok_or_else(|| invalid(text))?;
-        if total > NANOSECONDS_MAX {
+        total +=
+            to_nanoseconds(number, parse_unit(unit, text, number)?).ok_or_else(|| invalid(text))?;
+        if total > MAX_NANOSECONDS {
             return Err(invalid(text));
         }
         rest = after;
@@ -136,14 +137,14 @@ fn sum(text: &str, unsigned: &str) -> Result<u128, DurationError> {
     Ok(total)
 }
 
-fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
+fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     let end = text
         .find(|character| !belongs(character))
         .unwrap_or(text.len());
     text.split_at(end)
 }
 
-fn unit_of(unit: &str, text: &str, number: &str) -> Result<u128, DurationError> {
+fn parse_unit(unit: &str, text: &str, number: &str) -> Result<u128, DurationError> {
     match unit {
         _ if number.is_empty() => Err(invalid(text)),
         "ns" => Ok(NANOSECOND),
@@ -164,7 +165,7 @@ fn unit_of(unit: &str, text: &str, number: &str) -> Result<u128, DurationError> 
 
 /// Multiplies a decimal such as `1.5` by `unit`, truncating to nanoseconds. Returns `None` if it is
 /// malformed or too large.
-fn scaled(number: &str, unit: u128) -> Option<u128> {
+fn to_nanoseconds(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
@@ -174,7 +175,7 @@ fn scaled(number: &str, unit: u128) -> Option<u128> {
     } else {
         whole.parse::<u64>().ok()?
     };
-    let fraction = fraction.get(..FRACTION_DIGITS_MAX).unwrap_or(fraction);
+    let fraction = fraction.get(..MAX_FRACTION_DIGITS).unwrap_or(fraction);
     let digits = if fraction.is_empty() {
         0
     } else {
@@ -191,8 +192,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_of_real_clients_are_read() {
-        let forward = |milliseconds| Ok(Span::Forward(Duration::from_millis(milliseconds)));
+    fn parses_durations_sent_by_real_clients() {
+        let forward = |milliseconds| {
+            Ok(SignedDuration::NonNegative(Duration::from_millis(
+                milliseconds,
+            )))
+        };
         assert_eq!(parse("10s"), forward(10_000));
         assert_eq!(parse("1h30m"), forward(5_400_000));
         assert_eq!(parse("400ms"), forward(400));
@@ -203,12 +208,15 @@ mod tests {
         assert_eq!(parse("0"), forward(0));
         assert_eq!(parse("-0s"), forward(0));
         assert_eq!(parse("+2s"), forward(2_000));
-        assert_eq!(parse("-1s"), Ok(Span::Backward(Duration::from_secs(1))));
+        assert_eq!(
+            parse("-1s"),
+            Ok(SignedDuration::Negative(Duration::from_secs(1)))
+        );
         assert_eq!(parse("999999h"), forward(999_999 * 3_600_000));
     }
 
     #[test]
-    fn texts_that_are_no_durations_say_why() {
+    fn invalid_durations_report_the_reason() {
         let text = |input: &str| parse(input).unwrap_err().to_string();
         assert_eq!(text("abc"), "time: invalid duration \"abc\"");
         assert_eq!(text(""), "time: invalid duration \"\"");
@@ -233,7 +241,7 @@ mod tests {
         for text in [
             "0s", "5s", "1m0s", "1h30m0s", "400ms", "1.5s", "1m0.25s", "24h0m0s", "7ns", "1.5µs",
         ] {
-            let Ok(Span::Forward(duration)) = parse(text) else {
+            let Ok(SignedDuration::NonNegative(duration)) = parse(text) else {
                 panic!("{text:?} is a duration");
             };
             assert_eq!(format(duration), text);
@@ -242,14 +250,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in "[-+0-9.nuµmsh ]{0,40}") {
+        fn parse_never_panics(text in "[-+0-9.nuµmsh ]{0,40}") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn what_is_printed_is_read_back(nanoseconds in 0..i64::MAX.unsigned_abs()) {
+        fn format_and_parse_round_trip(nanoseconds in 0..i64::MAX.unsigned_abs()) {
             let duration = Duration::from_nanos(nanoseconds);
-            prop_assert_eq!(parse(&format(duration)), Ok(Span::Forward(duration)));
+            prop_assert_eq!(parse(&format(duration)), Ok(SignedDuration::NonNegative(duration)));
         }
     }
 }

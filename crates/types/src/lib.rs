@@ -15,15 +15,15 @@ mod coordinate;
 pub mod duration;
 pub mod excerpt;
 mod index;
+mod inline_string;
 mod member;
 mod meta;
 mod name;
 mod network;
 mod node;
+mod passthrough;
 mod pattern;
-mod rest;
 mod service;
-mod short;
 mod timestamp;
 mod wan;
 
@@ -35,6 +35,7 @@ pub use check::{
 pub use context::{CachePolicy, Consistency, RequestContext};
 pub use coordinate::{Coordinate, CoordinateError};
 pub use index::Index;
+pub use inline_string::InlineString;
 pub use member::{Member, MemberStatus};
 pub use meta::{Meta, MetaError};
 pub use name::{
@@ -42,11 +43,10 @@ pub use name::{
 };
 pub use network::{Network, NetworkError};
 pub use node::{Node, NodeId, NodeIdError};
+pub use passthrough::PassthroughFields;
 pub use pattern::{Pattern, PatternError};
-pub use rest::Rest;
 pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
-pub use short::ShortText;
 pub use timestamp::Timestamp;
-pub use wan::{Failover, FailoverError, wan_tag};
+pub use wan::{Failover, FailoverError, find_wan_address};

@@ -3,11 +3,11 @@
 use super::{Failover, FailoverError};
 
 /// Maximum number of pairs on one node or service.
-const PAIRS_MAX: usize = 64;
+const MAX_PAIRS: usize = 64;
 /// Maximum key length in bytes.
-const KEY_OCTETS_MAX: usize = 128;
+const MAX_KEY_BYTES: usize = 128;
 /// Maximum value length in bytes.
-const VALUE_OCTETS_MAX: usize = 512;
+const MAX_VALUE_BYTES: usize = 512;
 
 /// Metadata pairs with unique keys, sorted by key. Cheap when empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,13 +18,13 @@ pub struct Meta(Box<[(Box<str>, Box<str>)]>);
 pub enum MetaError {
     /// More than 64 pairs.
     #[error("Node metadata cannot contain more than 64 key/value pairs")]
-    Pairs,
+    TooManyPairs,
     /// The list of failover datacenters is malformed.
     #[error(transparent)]
     Failover(#[from] FailoverError),
     /// One pair is invalid.
     #[error("Couldn't load metadata pair ('{key}', '{value}'): {reason}")]
-    Pair {
+    InvalidPair {
         /// The pair's key.
         key: String,
         /// The pair's value.
@@ -65,31 +65,31 @@ impl Meta {
     ///
     /// # Errors
     /// The first pair that breaks a rule.
-    pub fn validate_of_service(&self) -> Result<(), MetaError> {
+    pub fn validate_for_service(&self) -> Result<(), MetaError> {
         self.validate(|character| !character.is_control())?;
-        Ok(Failover::of(self).map(drop)?)
+        Ok(Failover::from_meta(self).map(drop)?)
     }
 
     fn validate(&self, allowed: fn(char) -> bool) -> Result<(), MetaError> {
-        if self.0.len() > PAIRS_MAX {
-            return Err(MetaError::Pairs);
+        if self.0.len() > MAX_PAIRS {
+            return Err(MetaError::TooManyPairs);
         }
-        let wrong = self.iter().find_map(|(key, value)| {
-            let reason = complaint(key, value, allowed)?;
-            Some(MetaError::Pair {
+        let error = self.iter().find_map(|(key, value)| {
+            let reason = pair_problem(key, value, allowed)?;
+            Some(MetaError::InvalidPair {
                 key: key.to_owned(),
                 value: value.to_owned(),
                 reason,
             })
         });
-        wrong.map_or(Ok(()), Err)
+        error.map_or(Ok(()), Err)
     }
 
     /// Returns the value of `key`, which is case-sensitive.
     pub fn get(&self, key: &str) -> Option<&str> {
         let position = self
             .0
-            .binary_search_by(|(have, _)| (**have).cmp(key))
+            .binary_search_by(|(candidate, _)| (**candidate).cmp(key))
             .ok()?;
         self.0.get(position).map(|(_, value)| &**value)
     }
@@ -105,16 +105,16 @@ impl Meta {
     }
 }
 
-fn complaint(key: &str, value: &str, allowed: fn(char) -> bool) -> Option<&'static str> {
+fn pair_problem(key: &str, value: &str, allowed: fn(char) -> bool) -> Option<&'static str> {
     if key.is_empty() {
         Some("Key cannot be blank")
     } else if !key.chars().all(allowed) {
         Some("Key contains invalid characters")
-    } else if key.len() > KEY_OCTETS_MAX {
+    } else if key.len() > MAX_KEY_BYTES {
         Some("Key is too long (limit: 128 characters)")
     } else if key.starts_with("consul-") {
         Some("Key prefix 'consul-' is reserved for internal use")
-    } else if value.len() > VALUE_OCTETS_MAX {
+    } else if value.len() > MAX_VALUE_BYTES {
         Some("Value is too long (limit: 512 characters)")
     } else {
         None
@@ -138,14 +138,14 @@ mod tests {
         assert!(one("consul-x", "x").is_err());
         let pairs = |count: usize| (0..count).map(|n| (n.to_string(), String::new()));
         assert!(Meta::validated(pairs(64)).is_ok());
-        assert_eq!(Meta::validated(pairs(65)), Err(MetaError::Pairs));
+        assert_eq!(Meta::validated(pairs(65)), Err(MetaError::TooManyPairs));
     }
 
     #[test]
-    fn keys_of_services_have_any_characters_that_can_be_shown() {
+    fn service_keys_allow_any_printable_character() {
         let one = |key: &str| {
             let meta = Meta::from_pairs([(key.to_owned(), "x".to_owned())]);
-            meta.validate_of_service().map(|()| meta)
+            meta.validate_for_service().map(|()| meta)
         };
         for key in [
             "spring.profiles.active",

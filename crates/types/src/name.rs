@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 /// Maximum length of a node or service name in bytes. Leaves space for `.service.<dc>.<domain>`
 /// within the 255 bytes of a domain name (RFC 1035 §2.3.4).
-const NAME_OCTETS_MAX: usize = 180;
+const MAX_NAME_BYTES: usize = 180;
 /// Maximum length of a DNS label in bytes (RFC 1035 §2.3.4).
-const LABEL_OCTETS_MAX: usize = 63;
+const MAX_LABEL_BYTES: usize = 63;
 /// Maximum length of a service or check ID in bytes.
-const ID_OCTETS_MAX: usize = 1024;
+const MAX_ID_BYTES: usize = 1024;
 
 /// The string is not a valid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,18 +24,18 @@ pub enum NameError {
         what: &'static str,
     },
     /// The name is longer than herald accepts.
-    #[error("{what} has {octets} octets, at most {max} are allowed")]
+    #[error("{what} has {bytes} octets, at most {max} are allowed")]
     Length {
         /// The kind of name.
         what: &'static str,
         /// Actual length in bytes.
-        octets: usize,
+        bytes: usize,
         /// Maximum length in bytes.
         max: usize,
     },
     /// A dot-separated label is empty or too long, so no DNS query could contain the name.
     #[error(
-        "{what} {name:?} has a label of {octets} octets, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
+        "{what} {name:?} has a label of {bytes} octets, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
     )]
     Label {
         /// The kind of name.
@@ -43,7 +43,7 @@ pub enum NameError {
         /// The rejected input.
         name: String,
         /// Length of the label, in octets.
-        octets: usize,
+        bytes: usize,
     },
 }
 
@@ -51,31 +51,31 @@ pub enum NameError {
 ///
 /// Other names are legal in the catalog and in DNS, but deserve a warning.
 pub fn is_dns_label(text: &str) -> bool {
-    (1..=LABEL_OCTETS_MAX).contains(&text.len())
+    (1..=MAX_LABEL_BYTES).contains(&text.len())
         && text
             .bytes()
-            .all(|octet| octet.is_ascii_alphanumeric() || octet == b'-')
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 fn validate_length(what: &'static str, text: &str, max: usize) -> Result<(), NameError> {
     match text.len() {
         0 => Err(NameError::Empty { what }),
-        octets if octets > max => Err(NameError::Length { what, octets, max }),
+        bytes if bytes > max => Err(NameError::Length { what, bytes, max }),
         _ => Ok(()),
     }
 }
 
 fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
-    validate_length(what, text, NAME_OCTETS_MAX)?;
+    validate_length(what, text, MAX_NAME_BYTES)?;
     match text
         .split('.')
-        .find(|label| !(1..=LABEL_OCTETS_MAX).contains(&label.len()))
+        .find(|label| !(1..=MAX_LABEL_BYTES).contains(&label.len()))
     {
         None => Ok(()),
         Some(label) => Err(NameError::Label {
             what,
             name: text.to_owned(),
-            octets: label.len(),
+            bytes: label.len(),
         }),
     }
 }
@@ -100,19 +100,19 @@ fn compare_folded(left: &str, right: &str) -> Ordering {
 }
 
 /// Returns the first eight bytes, zero-padded and case-folded.
-fn first_word(octets: &[u8]) -> u64 {
-    if let Some(word) = octets.first_chunk() {
+fn first_word(bytes: &[u8]) -> u64 {
+    if let Some(word) = bytes.first_chunk() {
         return fold_word(*word);
     }
     let mut word = [0; 8];
     // Copy two overlapping halves: a byte loop takes several times as long.
-    if let (Some(first), Some(last)) = (octets.first_chunk::<4>(), octets.last_chunk::<4>()) {
-        let place = octets.len() - 4;
+    if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
+        let offset = bytes.len() - 4;
         word[..4].copy_from_slice(first);
-        word[place..place + 4].copy_from_slice(last);
+        word[offset..offset + 4].copy_from_slice(last);
     } else {
-        for (to, octet) in word.iter_mut().zip(octets) {
-            *to = *octet;
+        for (to, byte) in word.iter_mut().zip(bytes) {
+            *to = *byte;
         }
     }
     fold_word(word)
@@ -122,10 +122,10 @@ fn first_word(octets: &[u8]) -> u64 {
 ///
 /// Names are compared at every step of an ordered map lookup. A byte loop here took a third of the
 /// time needed to apply a change.
-fn fold_word(octets: [u8; 8]) -> u64 {
+fn fold_word(bytes: [u8; 8]) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = 0x80 * ONES;
-    let word = u64::from_be_bytes(octets);
+    let word = u64::from_be_bytes(bytes);
     let low = word & !HIGH;
     // Set the high bit of each byte that is at least `A`, and of each that is above `Z`.
     let from_a = low + (0x80 - 0x41) * ONES;
@@ -222,11 +222,11 @@ name! {
 }
 name! {
     /// Id of a service instance, unique on its node: 1 to 1,024 octets of any kind.
-    ServiceId, "service id", |what, text| validate_length(what, text, ID_OCTETS_MAX)
+    ServiceId, "service id", |what, text| validate_length(what, text, MAX_ID_BYTES)
 }
 name! {
     /// Id of a check, unique on its node: 1 to 1,024 octets of any kind.
-    CheckId, "check id", |what, text| validate_length(what, text, ID_OCTETS_MAX)
+    CheckId, "check id", |what, text| validate_length(what, text, MAX_ID_BYTES)
 }
 
 /// Name of a datacenter: one DNS label in lower case, 1 to 63 octets (RFC 1035 §2.3.4) of
@@ -244,10 +244,10 @@ pub enum DatacenterError {
         name: String,
     },
     /// Empty, or longer than a DNS label.
-    #[error("datacenter has {octets} octets, 1 to 63 are allowed")]
+    #[error("datacenter has {bytes} octets, 1 to 63 are allowed")]
     Length {
         /// Actual length in bytes.
-        octets: usize,
+        bytes: usize,
     },
 }
 
@@ -261,15 +261,15 @@ impl Datacenter {
 impl FromStr for Datacenter {
     type Err = DatacenterError;
     fn from_str(text: &str) -> Result<Self, DatacenterError> {
-        let allowed = |octet: u8| octet.is_ascii_alphanumeric() || octet == b'-' || octet == b'_';
+        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         match text.len() {
-            1..=LABEL_OCTETS_MAX if text.bytes().all(allowed) => {
+            1..=MAX_LABEL_BYTES if text.bytes().all(allowed) => {
                 Ok(Self(text.to_ascii_lowercase().into()))
             }
-            1..=LABEL_OCTETS_MAX => Err(DatacenterError::Characters {
+            1..=MAX_LABEL_BYTES => Err(DatacenterError::Characters {
                 name: text.to_owned(),
             }),
-            octets => Err(DatacenterError::Length { octets }),
+            bytes => Err(DatacenterError::Length { bytes }),
         }
     }
 }
@@ -281,15 +281,15 @@ mod tests {
     #[test]
     fn names_compare_without_case_and_keep_their_spelling() {
         let registered: ServiceName = "Web".parse().unwrap();
-        let asked: ServiceName = "wEB".parse().unwrap();
-        assert_eq!(registered, asked);
-        assert_eq!(registered.cmp(&asked), Ordering::Equal);
+        let queried: ServiceName = "wEB".parse().unwrap();
+        assert_eq!(registered, queried);
+        assert_eq!(registered.cmp(&queried), Ordering::Equal);
         assert_eq!(registered.as_str(), "Web");
         assert_eq!(&*registered.folded(), b"web");
     }
 
     #[test]
-    fn the_order_is_that_of_folded_octets() {
+    fn order_matches_lowercased_bytes() {
         let texts = [
             "a",
             "A",
@@ -324,12 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn names_that_no_question_can_carry_are_refused() {
-        let octets_63 = "a".repeat(63);
-        assert!(octets_63.parse::<ServiceName>().is_ok());
+    fn names_that_do_not_fit_dns_are_rejected() {
+        let bytes_63 = "a".repeat(63);
+        assert!(bytes_63.parse::<ServiceName>().is_ok());
         assert!(matches!(
             "a".repeat(64).parse::<ServiceName>(),
-            Err(NameError::Label { octets: 64, .. })
+            Err(NameError::Label { bytes: 64, .. })
         ));
         assert!(matches!(
             "".parse::<NodeName>(),
@@ -337,17 +337,17 @@ mod tests {
         ));
         assert!(matches!(
             "a..b".parse::<NodeName>(),
-            Err(NameError::Label { octets: 0, .. })
+            Err(NameError::Label { bytes: 0, .. })
         ));
-        let long = [octets_63.as_str(); 4].join(".");
+        let long = [bytes_63.as_str(); 4].join(".");
         assert!(matches!(
             long.parse::<NodeName>(),
-            Err(NameError::Length { octets: 255, .. })
+            Err(NameError::Length { bytes: 255, .. })
         ));
     }
 
     #[test]
-    fn unfriendly_names_are_accepted() {
+    fn unusual_names_are_accepted() {
         for text in ["a b", "caf\u{e9}", "_x", "/etc/x", "nul\0", "a.b"] {
             assert!(text.parse::<ServiceName>().is_ok(), "{text:?}");
             assert!(!is_dns_label(text));
@@ -363,7 +363,7 @@ mod tests {
         ));
         assert!(matches!(
             "".parse::<Datacenter>(),
-            Err(DatacenterError::Length { octets: 0 })
+            Err(DatacenterError::Length { bytes: 0 })
         ));
     }
 }

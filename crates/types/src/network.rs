@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_is_refused() {
+    fn invalid_cidr_is_rejected() {
         for text in [
             "10.0.0.0",
             "10.0.0.0/33",

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Address, Meta, Rest, ServiceId, ServiceName};
+use super::{Address, Meta, PassthroughFields, ServiceId, ServiceName};
 
 /// Id and name of the service that every server registers for itself.
 pub const SERVERS_SERVICE: &str = "consul";
@@ -78,7 +78,7 @@ pub struct Service {
     /// Additional addresses by tag, if any.
     pub tagged_addresses: Option<Box<TaggedAddresses>>,
     /// Passthrough fields sent by the agent, if any.
-    pub rest: Option<Rest>,
+    pub passthrough: Option<PassthroughFields>,
 }
 
 impl Service {
@@ -94,7 +94,7 @@ impl Service {
             weights: Weights::default(),
             enable_tag_override: false,
             tagged_addresses: None,
-            rest: None,
+            passthrough: None,
         }
     }
 

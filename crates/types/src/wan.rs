@@ -9,7 +9,7 @@ use itertools::Itertools as _;
 use super::{Address, Datacenter, DatacenterError, Meta, Node, Service};
 
 /// Maximum number of failover datacenters for one service.
-const DATACENTERS_MAX: usize = 8;
+const MAX_DATACENTERS: usize = 8;
 
 /// The datacenters that DNS tries, in order, while a service has no eligible local instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref)]
@@ -22,7 +22,7 @@ pub enum FailoverError {
     #[error("Invalid meta {key}: {0}", key = Failover::KEY)]
     Name(#[from] DatacenterError),
     /// There are too many entries.
-    #[error("Invalid meta {key}: {0} datacenters, at most {DATACENTERS_MAX} are allowed", key = Failover::KEY)]
+    #[error("Invalid meta {key}: {0} datacenters, at most {MAX_DATACENTERS} are allowed", key = Failover::KEY)]
     Count(usize),
 }
 
@@ -34,7 +34,7 @@ impl Failover {
     ///
     /// # Errors
     /// [`FailoverError`].
-    pub fn of(meta: &Meta) -> Result<Option<Self>, FailoverError> {
+    pub fn from_meta(meta: &Meta) -> Result<Option<Self>, FailoverError> {
         meta.get(Self::KEY).map(str::parse).transpose()
     }
 }
@@ -46,7 +46,7 @@ impl FromStr for Failover {
     fn from_str(text: &str) -> Result<Self, FailoverError> {
         let names = text.trim().split_terminator(',').map(str::trim);
         match names.clone().count() {
-            count if count > DATACENTERS_MAX => Err(FailoverError::Count(count)),
+            count if count > MAX_DATACENTERS => Err(FailoverError::Count(count)),
             _ => Ok(Self(names.map(str::parse).try_collect()?)),
         }
     }
@@ -60,15 +60,16 @@ impl fmt::Display for Failover {
 
 /// Finds the tagged address to use from other datacenters. Users set `wan`; agents add the other
 /// two tags.
-pub fn wan_tag<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
+pub fn find_wan_address<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
     ["wan", "wan_ipv4", "wan_ipv6"].into_iter().find_map(find)
 }
 
 impl Node {
     /// Replaces the address with the WAN address, if there is one, so that DNS serves that.
-    pub fn translate(&mut self) {
+    pub fn translate_to_wan(&mut self) {
         let tagged = &mut self.tagged_addresses;
-        let Some(wan) = wan_tag(|tag| tagged.get(tag).filter(|it| !it.is_none()).cloned()) else {
+        let Some(wan) = find_wan_address(|tag| tagged.get(tag).filter(|it| !it.is_none()).cloned())
+        else {
             return;
         };
         let v6 = tagged
@@ -82,9 +83,9 @@ impl Node {
 impl Service {
     /// Replaces the address and port with those of the WAN tag, if there is one, so that DNS serves
     /// them.
-    pub fn translate(&mut self) {
+    pub fn translate_to_wan(&mut self) {
         let tagged = self.tagged_addresses.as_deref();
-        let Some(wan) = wan_tag(|tag| tagged?.get(tag).cloned()) else {
+        let Some(wan) = find_wan_address(|tag| tagged?.get(tag).cloned()) else {
             return;
         };
         if wan.port != 0 {
@@ -116,7 +117,7 @@ mod tests {
     use crate::TaggedAddress;
 
     #[test]
-    fn a_failover_is_a_short_list_of_datacenters() {
+    fn failover_parses_a_bounded_datacenter_list() {
         let read = |text: &str| text.parse::<Failover>().map(|it| it.to_string());
         assert_eq!(read(" DC2, dc3 ").unwrap(), "dc2,dc3");
         assert_eq!(read("").unwrap(), "");
@@ -141,7 +142,7 @@ mod tests {
             (tag.into(), TaggedAddress { address, port })
         });
         service.tagged_addresses = Some(Box::new(tagged.collect()));
-        service.translate();
+        service.translate_to_wan();
         let left = service.tagged_addresses.iter().flat_map(|all| all.iter());
         let left = left
             .filter(|(tag, _)| tag.starts_with("lan"))
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn address_and_port_come_from_one_tag_and_the_users_own_goes_first() {
+    fn translation_prefers_wan_tag_and_uses_its_port() {
         let added = [("lan_ipv4", "10.0.0.2", 81), ("wan_ipv4", "10.0.0.2", 81)];
         let with = |more: &[_]| translated(&[&added, more].concat());
         let wan = ("wan", "198.51.100.2", 9081);

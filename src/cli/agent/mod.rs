@@ -13,46 +13,49 @@ use tokio::time::Instant;
 pub(super) use options::Options;
 use options::setting;
 
-use super::{Exit, environment, explain, flags, print};
-use crate::agent::logging::{self, Gate};
-use crate::agent::{Agent, End, GREETING, banner};
+use super::{Exit, environment, flags, format_error, print};
+use crate::agent::logging::{self, LogGate};
+use crate::agent::{Agent, ExitReason, GREETING, banner};
 use crate::config::{Config, Flags, Leave, Setting, SettingValue};
-use herald_base::activation::Sockets;
+use herald_base::activation::InheritedSockets;
 use herald_base::clock;
-use herald_base::log::optional;
+use herald_base::log::warn_if_unsupported;
 
 /// A second signal within this time counts as a duplicate, because `timeout` and terminals signal a
 /// program and then its whole process group.
-const SAME_SIGNAL: Duration = Duration::from_millis(250);
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(250);
 /// Timeout for a graceful leave. The leave's own timeouts never add up to more.
-const LEAVE_MAX: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait at exit for runtime threads that do not finish by themselves.
-const RUNTIME_END: Duration = Duration::from_millis(50);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(50);
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     // This must come first, before any thread is spawned.
-    let sockets = Sockets::from_environment();
+    let sockets = InheritedSockets::from_environment();
     let flags = read_flags(arguments)?;
     let mut config = match Config::load(&flags) {
         Ok(config) => config,
         Err(error) => return Err(fail(&error)),
     };
     print(&format!("{GREETING}\n"));
-    let gate = Gate::default();
+    let gate = LogGate::default();
     let log = logging::install(&config.log, &gate);
     let log = log.map_err(|error| fail(format!("Error starting agent: {error}")))?;
-    config.listen_on(sockets);
+    config.adopt_sockets(sockets);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
     let code = runtime.block_on(serve(&config, log, &gate));
-    runtime.shutdown_timeout(RUNTIME_END);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     gate.open();
     match code {
         Ok(0) => Ok(()),
         Ok(code) => Err(Exit::Code(code)),
-        Err(error) => Err(fail(format!("Error starting agent: {}", explain(&error)))),
+        Err(error) => Err(fail(format!(
+            "Error starting agent: {}",
+            format_error(&error)
+        ))),
     }
 }
 
@@ -90,7 +93,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
 
 /// Environment variables, as used by container images, that name an interface whose first IPv4
 /// address to bind. The first one set wins, and flags override them.
-const INTERFACES: [(&str, [(&str, &str); 2]); 2] = [
+const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "bind_addr",
         [
@@ -116,7 +119,7 @@ const INTERFACES: [(&str, [(&str, &str); 2]); 2] = [
 /// Returns the settings that those variables imply.
 fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
-    for (key, variables) in INTERFACES {
+    for (key, variables) in INTERFACE_VARIABLES {
         let given = variables.into_iter().find_map(|(name, flag)| {
             let interface = variable(name).filter(|interface| !interface.is_empty())?;
             Some((name, flag, interface))
@@ -125,8 +128,8 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
             continue;
         };
         // The name is interpolated into a template, so restrict its characters.
-        let part = |letter: char| letter.is_ascii_alphanumeric() || "_-.:@".contains(letter);
-        if !interface.chars().all(part) {
+        let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || "_-.:@".contains(ch);
+        if !interface.chars().all(is_allowed) {
             anyhow::bail!("{name} is {interface:?}, which is not a valid interface name");
         }
         let pattern = interface.replace('.', "[.]");
@@ -139,11 +142,11 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
 }
 
 /// Runs an agent until it is told to stop, and returns the exit code.
-async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8> {
+async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Result<u8> {
     // Install the handlers first, so that no signal is lost during startup.
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
-    let agent = Agent::start_logged(config, log).await?;
+    let agent = Agent::start_with_log(config, log).await?;
     publish_address(&agent);
     print(&banner(config, &agent));
     for warning in &config.warnings {
@@ -153,17 +156,17 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
     print("==> Log data will now stream in as it occurs:\n\n");
     gate.open();
     print("==> herald agent running!\n");
-    let asked = tokio::select! {
-        asked = signals.wait(leave, || drop(agent.reload())) => asked,
-        end = agent.ended() => StopRequest::of(end),
+    let stop_request = tokio::select! {
+        stop_request = signals.wait(leave, || drop(agent.reload())) => stop_request,
+        end = agent.wait_for_exit() => StopRequest::from_end(end),
     };
-    let caught = clock::now();
-    let mut code = match asked {
+    let caught_at = clock::now();
+    let mut code = match stop_request {
         StopRequest::Stop { code } => code,
-        StopRequest::Leave => depart(&agent, &mut signals).await,
+        StopRequest::Leave => leave_gracefully(&agent, &mut signals).await,
     };
     // A second signal cuts the shutdown short.
-    let forced = signals.another(caught);
+    let forced = signals.wait_for_second(caught_at);
     let stopped = tokio::select! {
         stopped = agent.stop() => stopped,
         () = forced => {
@@ -184,7 +187,7 @@ fn publish_address(agent: &Agent) {
         && let Some(address) = agent.http_addresses().first()
     {
         // A wildcard address is fine here: Linux treats a connection to it as one to loopback.
-        optional(
+        warn_if_unsupported(
             "a file with the HTTP address",
             std::fs::write(path, address.to_string()),
         );
@@ -205,10 +208,10 @@ enum StopRequest {
 
 impl StopRequest {
     /// Converts the reason why an agent ended on its own, without a signal.
-    fn of(end: End) -> Self {
+    fn from_end(end: ExitReason) -> Self {
         match end {
-            End::Left => Self::Stop { code: 0 },
-            End::Failed(reason) => {
+            ExitReason::Left => Self::Stop { code: 0 },
+            ExitReason::Failed(reason) => {
                 tracing::error!(target: "herald::agent", "{reason}");
                 Self::Stop { code: 1 }
             }
@@ -219,12 +222,12 @@ impl StopRequest {
 /// Leaves the cluster and returns the exit code, which is 0 once the other members know. HTTP and
 /// DNS keep serving, because lookups arrive until the others have removed this agent. A second
 /// signal aborts the wait.
-async fn depart(agent: &Agent, signals: &mut Signals) -> u8 {
+async fn leave_gracefully(agent: &Agent, signals: &mut Signals) -> u8 {
     print("==> Gracefully shutting down agent...\n");
-    let caught = clock::now();
+    let caught_at = clock::now();
     let left = tokio::select! {
-        left = tokio::time::timeout(LEAVE_MAX, agent.leave()) => left,
-        () = signals.another(caught) => {
+        left = tokio::time::timeout(LEAVE_TIMEOUT, agent.leave()) => left,
+        () = signals.wait_for_second(caught_at) => {
             tracing::warn!(target: "herald::agent", "Caught second signal, exiting without leaving");
             return 1;
         }
@@ -239,7 +242,7 @@ async fn depart(agent: &Agent, signals: &mut Signals) -> u8 {
             1
         }
         Err(_) => {
-            tracing::warn!(target: "herald::agent", "the leave took longer than {LEAVE_MAX:?}, exiting without it");
+            tracing::warn!(target: "herald::agent", "the leave took longer than {LEAVE_TIMEOUT:?}, exiting without it");
             1
         }
     }
@@ -271,7 +274,7 @@ impl Signals {
     /// SIGHUP.
     async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> StopRequest {
         // A requested stop is a success, whether or not the agent leaves.
-        let asked = |leaves: bool| {
+        let stop_request = |leaves: bool| {
             if leaves {
                 StopRequest::Leave
             } else {
@@ -282,17 +285,17 @@ impl Signals {
             tokio::select! {
                 _ = self.interrupt.recv() => {
                     tracing::info!(target: "herald::agent", "Caught signal: signal=interrupt");
-                    return asked(leave.on_interrupt);
+                    return stop_request(leave.on_interrupt);
                 }
                 _ = self.terminate.recv() => {
                     tracing::info!(target: "herald::agent", "Caught signal: signal=terminated");
-                    return asked(leave.on_terminate);
+                    return stop_request(leave.on_terminate);
                 }
                 _ = self.restart.recv() => {
                     // Never a leave, whatever the settings: that would remove the node's services,
                     // sessions and locks.
                     tracing::info!(target: "herald::agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
-                    return asked(false);
+                    return stop_request(false);
                 }
                 _ = self.hangup.recv() => {
                     tracing::info!(target: "herald::agent", "Caught signal: signal=hangup; reloading the configuration");
@@ -303,13 +306,13 @@ impl Signals {
     }
 
     /// Waits for a second stop signal, ignoring duplicates of the one caught at `caught_at`.
-    async fn another(&mut self, caught: Instant) {
+    async fn wait_for_second(&mut self, caught_at: Instant) {
         loop {
             tokio::select! {
                 _ = self.interrupt.recv() => {}
                 _ = self.terminate.recv() => {}
             }
-            if caught.elapsed() >= SAME_SIGNAL {
+            if caught_at.elapsed() >= DUPLICATE_SIGNAL_WINDOW {
                 return;
             }
         }
@@ -334,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_a_flag_counts_and_lists_go_on() {
+    fn last_flag_wins_and_list_flags_accumulate() {
         let line =
             "-dev -http-port=1 -node-meta a:1 -hcl x -dev -http-port=2 -node-meta b:2 -hcl y";
         let flags = read(line);
@@ -370,10 +373,10 @@ mod tests {
     }
 
     #[test]
-    fn variables_name_interfaces_to_bind_to() {
+    fn interface_variables_become_address_templates() {
         let shown = |variables: &[(&str, &str)]| {
             let variable = |name: &str| {
-                let found = variables.iter().find(|(have, _)| *have == name);
+                let found = variables.iter().find(|(key, _)| *key == name);
                 found.map(|(_, value)| (*value).to_owned())
             };
             let settings = interface_settings(variable).map_err(|error| error.to_string())?;

@@ -210,9 +210,13 @@ impl Flag {
         let flag = flag.help(help).hide(self.is_hidden);
         match self.kind {
             Kind::Boolean => flag.num_args(0..=1).value_parser(value_parser!(bool)),
-            Kind::Text(word) => flag.value_name(word),
-            Kind::Number(word) => flag.value_name(word).value_parser(value_parser!(i64)),
-            Kind::Item(word) | Kind::Pair(word) => flag.value_name(word).action(ArgAction::Append),
+            Kind::Text(placeholder) => flag.value_name(placeholder),
+            Kind::Number(placeholder) => flag
+                .value_name(placeholder)
+                .value_parser(value_parser!(i64)),
+            Kind::Item(placeholder) | Kind::Pair(placeholder) => {
+                flag.value_name(placeholder).action(ArgAction::Append)
+            }
         }
     }
 
@@ -223,8 +227,8 @@ impl Flag {
             Kind::Number(_) => SettingValue::Number(text.parse()?),
             Kind::Item(_) => SettingValue::Item(text.to_owned()),
             Kind::Pair(form) => {
-                let complaint = || format!("-{} {text:?} is not of the form {form}", self.name);
-                let (key, value) = text.split_once(':').with_context(complaint)?;
+                let message = || format!("-{} {text:?} is not of the form {form}", self.name);
+                let (key, value) = text.split_once(':').with_context(message)?;
                 SettingValue::Pair(key.to_owned(), value.to_owned())
             }
         })

@@ -11,11 +11,11 @@ use herald_base::document::parse_domain;
 use herald_client::http::HttpAddress;
 
 use crate::cli::block_on;
-use crate::cli::connection::Connection;
+use crate::cli::connection::ConnectionFlags;
 
 /// The relevant fields of `/v1/agent/self`.
 #[derive(Deserialize)]
-pub(super) struct Description {
+pub(super) struct AgentSelf {
     #[serde(rename = "DebugConfig")]
     dns: DnsSettings,
     #[serde(rename = "Member")]
@@ -41,16 +41,16 @@ struct Member {
 }
 
 /// Fetches the agent's description.
-pub(super) fn ask(connection: &Connection) -> Result<Description> {
+pub(super) fn fetch(connection: &ConnectionFlags) -> Result<AgentSelf> {
     block_on(connection.client()?.get("/v1/agent/self"))?
         .context("Error querying agent (with -dns-addr, no agent is needed)")
 }
 
-impl Description {
+impl AgentSelf {
     /// Returns one DNS address of the agent that this machine can reach.
-    pub(super) fn reachable_address(&self, connection: &Connection) -> Result<SocketAddr> {
+    pub(super) fn reachable_address(&self, connection: &ConnectionFlags) -> Result<SocketAddr> {
         let remote = remote_address(&connection.address()?, self.member.advertised);
-        let server = choose(&self.listeners()?, remote)?;
+        let server = choose_listener(&self.listeners()?, remote)?;
         if remote.is_some() && server.ip().is_loopback() {
             eprintln!(
                 "The agent answers DNS only on {server}: use these settings on its own machine."
@@ -60,8 +60,8 @@ impl Description {
     }
 
     /// Returns the address of each server in the datacenter, with this agent's DNS port.
-    pub(super) fn servers(&self, connection: &Connection) -> Result<Vec<SocketAddr>> {
-        let own = choose(&self.listeners()?, Some(self.member.advertised))?;
+    pub(super) fn servers(&self, connection: &ConnectionFlags) -> Result<Vec<SocketAddr>> {
+        let own = choose_listener(&self.listeners()?, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
         ensure!(
@@ -84,12 +84,12 @@ impl Description {
         let alternative = self.dns.alt_domain.iter().filter(|it| !it.is_empty());
         once(&self.dns.domain)
             .chain(alternative)
-            .map(|it| validated(it))
+            .map(|it| validate_name(it))
             .collect()
     }
 
     pub(super) fn key_name(&self) -> Result<Option<String>> {
-        self.dns.key_name.as_deref().map(validated).transpose()
+        self.dns.key_name.as_deref().map(validate_name).transpose()
     }
 
     fn listeners(&self) -> Result<Vec<SocketAddr>> {
@@ -102,7 +102,7 @@ impl Description {
 }
 
 /// Validates a name reported by the agent, because it ends up in a configuration file.
-fn validated(name: &str) -> Result<String> {
+fn validate_name(name: &str) -> Result<String> {
     parse_domain(name).map_err(|why| anyhow!("The agent's {why}"))
 }
 
@@ -118,7 +118,7 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
 }
 
 /// Picks one of the agent's listeners, and replaces a wildcard with a concrete address.
-fn choose(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
+fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {
         bail!("DNS is off at this agent: set ports.dns, or name another agent with -dns-addr");
@@ -144,11 +144,11 @@ mod tests {
     fn chosen(listeners: &str, http: &str) -> Result<String> {
         let listeners: Vec<_> = listeners.split(' ').map(|it| it.parse().unwrap()).collect();
         let remote = remote_address(&http.parse().unwrap(), [10, 0, 0, 9].into());
-        Ok(choose(&listeners, remote)?.to_string())
+        Ok(choose_listener(&listeners, remote)?.to_string())
     }
 
     #[test]
-    fn a_wildcard_becomes_an_address_that_the_caller_reaches() {
+    fn wildcard_becomes_reachable_address() {
         for (listeners, http, expected) in [
             ("0.0.0.0:53", "127.0.0.1:8500", "127.0.0.1:53"),
             ("0.0.0.0:53", "unix:///run/herald", "127.0.0.1:53"),

@@ -24,13 +24,13 @@ use herald_types::Network;
 
 use self::secondary::{Key, Primaries, Secondary};
 use self::snippets::{Forwarding, Resolver};
-use super::connection::Connection;
+use super::connection::ConnectionFlags;
 use super::{Exit, flags, print};
 
 /// The default port for `-dns-addr`.
-const PORT: u16 = 8600;
+const DEFAULT_DNS_PORT: u16 = 8600;
 /// The domain to use if neither a flag nor an agent supplies one.
-const DOMAIN: &str = "consul";
+const DEFAULT_DOMAIN: &str = "consul";
 
 /// Prints settings that make a resolver forward herald's names to this agent. The first lines say
 /// which file they belong in. The resolver is one of systemd-resolved, dnsmasq, unbound, bind,
@@ -39,7 +39,7 @@ const DOMAIN: &str = "consul";
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// DNS address of an agent: IP or IP:port, default port 8600; may be repeated. With this flag
     /// the command does not query an agent.
     #[arg(long, value_name = "address", value_parser = parse_server)]
@@ -89,17 +89,17 @@ impl Options {
         if self.key_name.is_some() || self.key_file.is_some() {
             bail!("-key-name and -key-file need -secondary");
         }
-        let (servers, usual_domains) = if self.dns_addr.is_empty() {
-            let agent = agent::ask(&self.connection)?;
+        let (servers, default_domains) = if self.dns_addr.is_empty() {
+            let agent = agent::fetch(&self.connection)?;
             (
                 vec![agent.reachable_address(&self.connection)?],
                 agent.domains()?,
             )
         } else {
-            (self.dns_addr, vec![DOMAIN.to_owned()])
+            (self.dns_addr, vec![DEFAULT_DOMAIN.to_owned()])
         };
         let domains = if self.domain.is_empty() {
-            usual_domains
+            default_domains
         } else {
             self.domain
         };
@@ -118,7 +118,7 @@ impl Options {
             bail!("-secondary takes one -domain, and neither a resolver nor -reverse");
         }
         let (servers, domains, key_name) = if self.dns_addr.is_empty() {
-            let agent = agent::ask(&self.connection)?;
+            let agent = agent::fetch(&self.connection)?;
             (
                 agent.servers(&self.connection)?,
                 agent.domains()?,
@@ -142,12 +142,12 @@ impl Options {
         let zone = self.domain.into_iter().chain(domains).next();
         Ok(Primaries {
             servers: servers.into_iter().unique().collect(),
-            zone: zone.unwrap_or_else(|| DOMAIN.to_owned()),
+            zone: zone.unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),
             key,
         })
     }
 }
 
 fn parse_server(text: &str) -> Result<SocketAddr, &'static str> {
-    parse_name_server(text, PORT)
+    parse_name_server(text, DEFAULT_DNS_PORT)
 }

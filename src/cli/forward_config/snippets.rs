@@ -8,11 +8,11 @@ use itertools::Itertools;
 /// The only port that `resolv.conf` supports.
 const DNS_PORT: u16 = 53;
 /// glibc reads three `nameserver` lines, and one must remain for external names.
-const RESOLV_CONF_SERVERS_MAX: usize = 2;
+const MAX_RESOLV_CONF_SERVERS: usize = 2;
 /// Maximum number of addresses for Knot Resolver's `policy.FORWARD`.
-const KNOT_SERVERS_MAX: usize = 4;
+const MAX_KNOT_SERVERS: usize = 4;
 /// Maximum number of addresses for a Corefile's `forward`.
-const COREDNS_SERVERS_MAX: usize = 15;
+const MAX_COREDNS_SERVERS: usize = 15;
 
 /// A resolver that can forward some names to herald and the rest elsewhere.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -170,7 +170,7 @@ fn bind(forwarding: &Forwarding) -> String {
 }
 
 fn coredns(forwarding: &Forwarding) -> Result<String> {
-    forwarding.validate_server_count("CoreDNS", COREDNS_SERVERS_MAX)?;
+    forwarding.validate_server_count("CoreDNS", MAX_COREDNS_SERVERS)?;
     let zones = forwarding.each_zone(" ", str::to_owned);
     let servers = forwarding.each_server(" ", SocketAddr::to_string);
     // A single agent needs no `failover`, which older CoreDNS versions reject.
@@ -200,7 +200,7 @@ fn coredns(forwarding: &Forwarding) -> Result<String> {
 }
 
 fn knot(forwarding: &Forwarding) -> Result<String> {
-    forwarding.validate_server_count("Knot Resolver", KNOT_SERVERS_MAX)?;
+    forwarding.validate_server_count("Knot Resolver", MAX_KNOT_SERVERS)?;
     let zones = forwarding.each_zone(", ", |zone| format!("'{zone}.'"));
     let servers = forwarding.each_server(", ", |it| format!("'{}@{}'", it.ip(), it.port()));
     Ok(format!(
@@ -244,7 +244,7 @@ fn resolv_conf(forwarding: &Forwarding) -> Result<String> {
              in front, as with herald forward-config dnsmasq"
         );
     }
-    forwarding.validate_server_count("resolv.conf", RESOLV_CONF_SERVERS_MAX)?;
+    forwarding.validate_server_count("resolv.conf", MAX_RESOLV_CONF_SERVERS)?;
     let servers = forwarding.each_server("\n", |it| format!("nameserver {}", it.ip()));
     Ok(format!(
         "\

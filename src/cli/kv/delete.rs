@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::shared::{MISSING_KEY, Store, key_argument, print_line};
+use super::shared::{KvFlags, MISSING_KEY, key_argument, print_line};
 use crate::cli::{Exit, block_on, flags};
 
 /// Deletes a key. A missing key is not an error. With -recurse it deletes all keys that start with
@@ -10,7 +10,7 @@ use crate::cli::{Exit, block_on, flags};
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    store: Store,
+    store: KvFlags,
     /// Delete only if the key's modify index equals -modify-index.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     cas: bool,

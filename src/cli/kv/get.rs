@@ -5,7 +5,7 @@ use data_encoding::BASE64;
 
 use herald_client::kv::Entry;
 
-use super::shared::{MISSING_KEY, READ_FAILED, Store, key_argument, print_line};
+use super::shared::{KvFlags, MISSING_KEY, READ_FAILED, key_argument, print_line};
 use crate::cli::{Exit, block_on, flags};
 
 /// Prints the value of a key, and fails if it does not exist. With -recurse or -keys it lists all
@@ -14,7 +14,7 @@ use crate::cli::{Exit, block_on, flags};
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
     #[command(flatten)]
-    store: Store,
+    store: KvFlags,
     /// Show values in base64.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     base64: bool,
@@ -55,8 +55,8 @@ impl Options {
             let entry = client.get(key, None).await.context(READ_FAILED)?.content;
             vec![entry.with_context(|| format!("Error! No key exists at: {key}"))?]
         };
-        for (place, entry) in entries.into_iter().enumerate() {
-            if self.detailed && place > 0 {
+        for (position, entry) in entries.into_iter().enumerate() {
+            if self.detailed && position > 0 {
                 print_line(b"")?;
             }
             print_line(&self.show(entry))?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use herald_client::kv::Condition;
 
-use super::shared::{MISSING_KEY, Store, decode, load, print_line, validate_key};
+use super::shared::{KvFlags, MISSING_KEY, decode_base64, load_data, print_line, validate_key};
 use crate::cli::{Exit, block_on, flags};
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
@@ -15,7 +15,7 @@ const WRITE_FAILED: &str = "Error! Failed writing data";
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
     #[command(flatten)]
-    store: Store,
+    store: KvFlags,
     /// Write only if -session acquires the key's lock.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     acquire: bool,
@@ -75,14 +75,14 @@ impl Options {
         let (key, mut value) = match self.key_and_value.as_slice() {
             [] => bail!(MISSING_KEY),
             [key] => (key, Vec::new()),
-            [key, value] => (key, load(value)?),
+            [key, value] => (key, load_data(value)?),
             all => bail!(
                 "Error! Too many arguments (expected 1 or 2, got {})",
                 all.len()
             ),
         };
         if self.base64 {
-            value = decode(value).context("Error! Cannot base 64 decode data")?;
+            value = decode_base64(value).context("Error! Cannot base 64 decode data")?;
         }
         Ok((key, value))
     }

@@ -7,7 +7,7 @@ use data_encoding::{BASE64, DecodeError};
 
 use herald_client::kv::KvClient;
 
-use crate::cli::connection::{Connection, ServerRead};
+use crate::cli::connection::{ConnectionFlags, ReadFlags};
 use crate::cli::text::escape_lines;
 
 pub(super) const MISSING_KEY: &str = "Error! Missing KEY argument";
@@ -15,14 +15,14 @@ pub(super) const READ_FAILED: &str = "Error querying agent";
 
 /// Flags that select the agent and datacenter of the KV store.
 #[derive(Debug, clap::Args)]
-pub(super) struct Store {
+pub(super) struct KvFlags {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
 }
 
-impl Store {
+impl KvFlags {
     pub(super) fn client(&self) -> Result<KvClient> {
         let http = self.connection.client()?;
         Ok(KvClient::new(http, self.read.parameters()))
@@ -50,7 +50,7 @@ pub(super) fn validate_key(key: &str) -> Result<()> {
 
 /// Returns the data for an argument: the file's content for `@path`, standard input for `-`, or
 /// else the argument itself.
-pub(super) fn load(argument: &str) -> Result<Vec<u8>> {
+pub(super) fn load_data(argument: &str) -> Result<Vec<u8>> {
     if let Some(path) = argument.strip_prefix('@') {
         let read = std::fs::read(path);
         return read.with_context(|| format!("Error! Failed to read file: open {path}"));
@@ -65,8 +65,8 @@ pub(super) fn load(argument: &str) -> Result<Vec<u8>> {
 }
 
 /// Decodes base64, ignoring line breaks.
-pub(super) fn decode(mut text: Vec<u8>) -> Result<Vec<u8>, DecodeError> {
-    text.retain(|octet| !b"\r\n".contains(octet));
+pub(super) fn decode_base64(mut text: Vec<u8>) -> Result<Vec<u8>, DecodeError> {
+    text.retain(|byte| !b"\r\n".contains(byte));
     BASE64.decode(&text)
 }
 

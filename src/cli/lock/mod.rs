@@ -20,17 +20,19 @@ use nix::sys::signal::Signal;
 
 use herald_client::kv::KvClient;
 use herald_client::session::{Behavior, SessionClient, SessionLoss};
-use herald_health::subprocess::{Foreground, Input, Outcome, SignalPolicy, Signals, shell};
-use herald_types::duration::{self, Span};
-use herald_types::excerpt::head;
+use herald_health::subprocess::{
+    ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome, shell_command,
+};
+use herald_types::duration::{self, SignedDuration};
+use herald_types::excerpt::truncate_utf8;
 
 use self::protocol::Lock;
-use super::connection::{Connection, ServerRead};
+use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape_lines;
-use super::{Exit, block_on, explain, flags, print};
+use super::{Exit, block_on, flags, format_error, print};
 
 /// Maximum bytes of the program, and of the prefix, that appear in the session name.
-const NAMED_OCTETS_MAX: usize = 512;
+const MAX_NAME_PART_BYTES: usize = 512;
 /// The session's TTL, and the timeout of each request.
 const TTL: Duration = Duration::from_secs(15);
 const ACQUISITION_FAILED: &str = "Lock acquisition failed";
@@ -48,9 +50,9 @@ const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// Exit with 2 if the program fails or is killed. Otherwise its failure is only reported.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     child_exit_code: bool,
@@ -73,10 +75,10 @@ pub(super) struct Options {
     shell: bool,
     /// Maximum time to wait for the lock, such as 30s. Default: no limit.
     #[arg(long, value_name = "duration", value_parser = duration::parse)]
-    timeout: Option<Span>,
+    timeout: Option<SignedDuration>,
     /// Legacy alias of -timeout.
     #[arg(long = "try", value_name = "duration", value_parser = duration::parse)]
-    try_for: Option<Span>,
+    try_for: Option<SignedDuration>,
     /// Print each step.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     verbose: bool,
@@ -111,8 +113,8 @@ impl Options {
         let words = words.filter(|(_, program)| !program.is_empty());
         let (prefix, program) = words.context("Key prefix and child command must be specified")?;
         let timeout = match self.timeout.or(self.try_for) {
-            Some(Span::Backward(_)) => bail!("Timeout must be positive"),
-            Some(Span::Forward(timeout)) if !timeout.is_zero() => Some(timeout),
+            Some(SignedDuration::Negative(_)) => bail!("Timeout must be positive"),
+            Some(SignedDuration::NonNegative(timeout)) if !timeout.is_zero() => Some(timeout),
             _ => None,
         };
         let retries = u64::try_from(self.monitor_retry).ok();
@@ -133,10 +135,12 @@ impl Job<'_> {
     async fn run(&self) -> Result<bool> {
         let mut signals = Signals::listen()?;
         let mut http = self.options.connection.client()?;
-        http.limit = TTL;
+        http.timeout = TTL;
         let mut parameters = self.options.read.datacenter();
         let sessions = SessionClient::new(http.clone(), parameters.clone());
-        let session = sessions.create(&self.name(), TTL, self.behavior()).await;
+        let session = sessions
+            .create(&self.session_name(), TTL, self.behavior())
+            .await;
         let session = session.context("failed to create session");
         let session = session.context(ACQUISITION_FAILED)?;
         parameters.push("consistent=".to_owned());
@@ -156,9 +160,9 @@ impl Job<'_> {
         let has_succeeded = outcome?;
         released.context("Lock release failed")?;
         if lock.clean_up().await.context("Lock cleanup failed")? {
-            self.tell("Cleanup succeeded");
+            self.print_verbose("Cleanup succeeded");
         } else {
-            self.tell("Cleanup aborted, lock in use");
+            self.print_verbose("Cleanup aborted, lock in use");
         }
         Ok(has_succeeded)
     }
@@ -171,11 +175,11 @@ impl Job<'_> {
         signals: &mut Signals,
     ) -> Result<bool> {
         let mut renewal = pin!(renewal);
-        self.tell(&match (self.limit, self.prefix) {
+        self.print_verbose(&match (self.limit, self.prefix) {
             (1, _) => format!("Setting up lock at path: {}", lock.key()),
             (limit, prefix) => format!("Setting up semaphore (limit {limit}) at prefix: {prefix}"),
         });
-        self.tell("Attempting lock acquisition");
+        self.print_verbose("Attempting lock acquisition");
         let acquired = tokio::select! {
             biased;
             () = signals.interrupted() => Ok(false),
@@ -186,19 +190,19 @@ impl Job<'_> {
             acquired.context(ACQUISITION_FAILED)?,
             "Shutdown triggered or timeout during lock acquisition"
         );
-        self.tell("Starting handler");
+        self.print_verbose("Starting handler");
         let mut program = match self.start() {
             Ok(program) => program,
             Err(error) => return Ok(report("Error starting handler", Err(error))),
         };
         let failure = tokio::select! {
             outcome = program.wait(signals) => match outcome {
-                Outcome::Ended(status) => {
-                    self.tell("Child terminated, releasing lock");
+                WaitOutcome::Exited(status) => {
+                    self.print_verbose("Child terminated, releasing lock");
                     return Ok(report_status(status));
                 }
-                Outcome::Interrupted => None,
-                Outcome::NeedsTerminal => {
+                WaitOutcome::Interrupted => None,
+                WaitOutcome::NeedsTerminal => {
                     let error = anyhow!("it needs the terminal, but this command runs in the background");
                     Some(("Handler stopped", error))
                 }
@@ -209,40 +213,41 @@ impl Job<'_> {
         Ok(self.stop(program, failure).await)
     }
 
-    fn start(&self) -> Result<Foreground> {
-        let (words, variables) = (self.words(), [("CONSUL_LOCK_HELD", "true")]);
+    fn start(&self) -> Result<ForegroundProcess> {
+        let (words, variables) = (self.command_line(), [("CONSUL_LOCK_HELD", "true")]);
         let input = if self.options.pass_stdin {
-            Input::Inherited
+            StdinMode::Inherited
         } else {
-            Input::Null
+            StdinMode::Null
         };
-        let program = Foreground::start(&words, &variables, input, SIGNAL_POLICY);
+        let program = ForegroundProcess::spawn(&words, &variables, input, SIGNAL_POLICY);
         program.with_context(|| format!("exec: {:?}", words[0]))
     }
 
     /// Terminates the program after a failure (title and error), or after an interrupt if `failure`
     /// is `None`.
-    async fn stop(&self, mut program: Foreground, failure: Option<(&str, Error)>) -> bool {
+    async fn stop(&self, mut program: ForegroundProcess, failure: Option<(&str, Error)>) -> bool {
         // Signal first: printing to a full pipe could block and keep the program alive.
         let end = program.terminate().await;
         if let Some((title, error)) = failure {
             report(title, Err(error));
-            self.tell(&format!("{title}, killing child"));
+            self.print_verbose(&format!("{title}, killing child"));
         } else {
-            self.tell("Shutdown triggered, killing child");
+            self.print_verbose("Shutdown triggered, killing child");
         }
-        self.tell(&format!("Terminating child pid {}", program.id()));
+        self.print_verbose(&format!("Terminating child pid {}", program.id()));
         if end.was_killed {
-            self.tell(&format!("Killing child pid {}", program.id()));
+            self.print_verbose(&format!("Killing child pid {}", program.id()));
         } else {
-            self.tell("Child terminated");
+            self.print_verbose("Child terminated");
         }
         report_status(end.status)
     }
 
-    fn name(&self) -> String {
+    fn session_name(&self) -> String {
         let program = self.program.join(" ");
-        let [program, prefix] = [&program, self.prefix].map(|text| head(text, NAMED_OCTETS_MAX));
+        let [program, prefix] =
+            [&program, self.prefix].map(|text| truncate_utf8(text, MAX_NAME_PART_BYTES));
         let given = self.options.name.clone().filter(|name| !name.is_empty());
         given.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
     }
@@ -255,14 +260,14 @@ impl Job<'_> {
         }
     }
 
-    fn words(&self) -> Vec<String> {
+    fn command_line(&self) -> Vec<String> {
         if !self.options.shell {
             return self.program.to_vec();
         }
-        shell(&self.program.join(" "))
+        shell_command(&self.program.join(" "))
     }
 
-    fn tell(&self, step: &str) {
+    fn print_verbose(&self, step: &str) {
         if self.options.verbose {
             print(&format!("{step}\n"));
         }
@@ -288,7 +293,7 @@ fn report(title: &str, outcome: Result<()>) -> bool {
         return true;
     };
     // Avoid `eprintln!`, which would panic before the lock is released if the terminal is gone.
-    let line = format!("{title}: {}\n", escape_lines(&explain(&error)));
+    let line = format!("{title}: {}\n", escape_lines(&format_error(&error)));
     drop(io::stderr().write_all(line.as_bytes()));
     false
 }

@@ -15,18 +15,18 @@ use tokio::time::sleep;
 
 use herald_base::clock;
 use herald_client::http::RequestError;
-use herald_client::kv::{Condition, Entry, Indexed, KvClient, LongPoll};
+use herald_client::kv::{BlockingQuery, Condition, Entry, Indexed, KvClient};
 
 /// The `Flags` value that marks a lock's key.
 const LOCK_FLAGS: u64 = 3_304_740_253_564_472_344;
 /// The `Flags` value that marks a semaphore's keys.
 const SEMAPHORE_FLAGS: u64 = 16_210_313_421_097_356_768;
 /// Wait time of one blocking query.
-const WAIT: Duration = Duration::from_secs(15);
+const BLOCKING_WAIT: Duration = Duration::from_secs(15);
 /// Delay after a failed read, and between attempts during a lock-delay.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum attempts to release a contended semaphore. Destroying the session also frees the slot.
-const RELEASE_ATTEMPTS_MAX: usize = 16;
+const MAX_RELEASE_ATTEMPTS: usize = 16;
 
 /// One session's handle on a lock, or on a semaphore if the limit is above 1.
 pub(super) struct Lock {
@@ -63,19 +63,24 @@ impl Lock {
         let (start, mut poll) = (clock::now(), None);
         loop {
             let read = self.read(poll).await.context("failed to read lock")?;
-            let state = self.state(&read.content)?;
+            let state = self.parse_state(&read.content)?;
             let is_full = state.holders.len() >= self.limit;
-            if !is_full && self.enter(state).await.context("failed to acquire lock")? {
+            if !is_full
+                && self
+                    .try_acquire(state)
+                    .await
+                    .context("failed to acquire lock")?
+            {
                 return Ok(true);
             }
             // A lock-delay expires without changing a key, so it cannot wake a blocking query.
-            let wait = if is_full { WAIT } else { PAUSE };
-            let left = timeout.map_or(wait, |it| it.saturating_sub(start.elapsed()));
-            if left.is_zero() {
+            let wait = if is_full { BLOCKING_WAIT } else { RETRY_DELAY };
+            let remaining = timeout.map_or(wait, |it| it.saturating_sub(start.elapsed()));
+            if remaining.is_zero() {
                 return Ok(false);
             }
-            let (index, wait) = (read.index, wait.min(left));
-            poll = Some(LongPoll { index, wait });
+            let (index, wait) = (read.index, wait.min(remaining));
+            poll = Some(BlockingQuery { index, wait });
         }
     }
 
@@ -88,15 +93,21 @@ impl Lock {
         loop {
             match self.read(poll).await {
                 Ok(Indexed { index, content }) => {
-                    let is_held = self.state(&content)?.holders.contains(&self.session);
+                    let is_held = self.parse_state(&content)?.holders.contains(&self.session);
                     ensure!(is_held, "the session no longer holds it");
-                    (poll, failures) = (Some(LongPoll { index, wait: WAIT }), 0);
+                    (poll, failures) = (
+                        Some(BlockingQuery {
+                            index,
+                            wait: BLOCKING_WAIT,
+                        }),
+                        0,
+                    );
                 }
                 Err(error) if failures >= retries => bail!(error),
                 Err(_) => {
                     // Make the next read non-blocking, so that recovery is noticed immediately.
                     (poll, failures) = (None, failures + 1);
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -110,8 +121,8 @@ impl Lock {
             self.kv.put(&self.key(), b"", LOCK_FLAGS, release).await?;
             return Ok(());
         }
-        for _ in 0..RELEASE_ATTEMPTS_MAX {
-            let mut state = self.state(&self.read(None).await?.content)?;
+        for _ in 0..MAX_RELEASE_ATTEMPTS {
+            let mut state = self.parse_state(&self.read(None).await?.content)?;
             if !state.holders.remove(&self.session) || self.write_holders(state).await? {
                 break;
             }
@@ -121,7 +132,7 @@ impl Lock {
 
     /// Deletes the `.lock` key. Returns `false` if others are using it.
     pub(super) async fn clean_up(&self) -> Result<bool> {
-        let state = self.state(&self.read(None).await?.content)?;
+        let state = self.parse_state(&self.read(None).await?.content)?;
         if !state.holders.is_empty() {
             return Ok(false);
         }
@@ -135,14 +146,19 @@ impl Lock {
 
     /// Tries to take the free slot in `state`. Returns `false` if another contender was faster, or
     /// during a lock-delay.
-    async fn enter(&self, mut state: LockState) -> Result<bool> {
+    async fn try_acquire(&self, mut state: LockState) -> Result<bool> {
         let acquire = Condition::Acquire(&self.session);
         if self.limit == 1 {
             return Ok(self.kv.put(&self.key(), b"", LOCK_FLAGS, acquire).await?);
         }
         // Acquire the contender key first, or others would consider this holder dead.
-        let own = format!("{}{}", self.directory, self.session);
-        if !state.is_contender && !self.kv.put(&own, b"", SEMAPHORE_FLAGS, acquire).await? {
+        let contender_key = format!("{}{}", self.directory, self.session);
+        if !state.is_contender
+            && !self
+                .kv
+                .put(&contender_key, b"", SEMAPHORE_FLAGS, acquire)
+                .await?
+        {
             return Ok(false);
         }
         state.holders.insert(self.session.clone());
@@ -159,7 +175,7 @@ impl Lock {
         Ok(self.kv.put(&key, &value, SEMAPHORE_FLAGS, cas).await?)
     }
 
-    async fn read(&self, poll: Option<LongPoll>) -> Result<Indexed<Vec<Entry>>, RequestError> {
+    async fn read(&self, poll: Option<BlockingQuery>) -> Result<Indexed<Vec<Entry>>, RequestError> {
         if self.limit > 1 {
             return self.kv.list(&self.directory, poll).await;
         }
@@ -169,7 +185,7 @@ impl Lock {
     }
 
     /// Determines the holders from `entries`. Fails if the key is used for another purpose.
-    fn state(&self, entries: &[Entry]) -> Result<LockState> {
+    fn parse_state(&self, entries: &[Entry]) -> Result<LockState> {
         let sessions = entries.iter().filter_map(|entry| entry.session.clone());
         let mut sessions: BTreeSet<String> = sessions.collect();
         let is_contender = sessions.contains(&self.session);

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use herald_client::http::{Method, encode};
 
-use super::connection::{Connection, ServerRead, with_query};
+use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::members::Member;
 use super::table::{row, table};
-use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
+use super::{Command, Definition, Exit, block_on, commands, dispatch_subcommand, flags, print};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "raft" => raft[RAFT]: "Lists, removes and recovers Raft peers",
@@ -26,28 +26,28 @@ const RAFT: [Command; 3] = commands! {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let about = "Cluster administration tools.";
-    dispatch_below("operator", about, &COMMANDS, arguments)
+    dispatch_subcommand("operator", about, &COMMANDS, arguments)
 }
 
 fn raft(arguments: &[String]) -> Result<(), Exit> {
     let about = "Lists, removes and recovers Raft peers.";
-    dispatch_below("operator raft", about, &RAFT, arguments)
+    dispatch_subcommand("operator raft", about, &RAFT, arguments)
 }
 
 /// Lists the cluster's servers, and shows which is the leader and which are voters.
 #[derive(Debug, clap::Parser)]
 struct ListOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
 }
 
 /// Removes a server from the Raft configuration. Run this against the leader.
 #[derive(Debug, clap::Parser)]
 struct RemoveOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Address and port of the server.
     #[arg(long, value_name = "ip:port")]
     address: Option<String>,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_listed_as_scripts_expect_them() {
+    fn peer_table_has_the_format_scripts_expect() {
         assert_eq!(
             listed("[]"),
             "Node  ID  Address         State     Voter  RaftProtocol\n\
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_the_pool_knows_to_be_gone_is_no_follower() {
+    fn failed_server_is_not_shown_as_follower() {
         let member = |number, name, status| {
             format!(
                 r#"{{"Name": "{name}", "Addr": "127.0.0.{number}", "Port": 8301,

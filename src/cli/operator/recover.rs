@@ -43,20 +43,20 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 /// Recovers according to `keep`, and returns the report or instructions to print.
 async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit> {
     let mut server = StoppedServer::open(&raft_directory(&data_dir)).await?;
-    let done = match keep {
+    let result = match keep {
         None => Ok(describe(&server, &data_dir)),
-        Some(id) if server.id() == id.into() => go_on(&mut server).await,
+        Some(id) if server.id() == id.into() => continue_alone(&mut server).await,
         Some(id) if !server.servers().iter().any(|it| it.id == id.into()) => {
             Err(RecoverError::Unknown(id.into()))
         }
-        Some(id) => put_aside(&server, id),
+        Some(id) => move_log_aside(&server, id),
     };
     server.close().await;
-    Ok(done?)
+    Ok(result?)
 }
 
 fn describe(server: &StoppedServer, data_dir: &std::path::Path) -> String {
-    let (term, index) = server.last();
+    let (term, index) = server.last_term_and_index();
     let (id, servers) = (server.id(), server.servers());
     let mut rows = vec![row!["Node", "ID", "Address", "Voter"]];
     for it in servers {
@@ -79,9 +79,9 @@ fn describe(server: &StoppedServer, data_dir: &std::path::Path) -> String {
     )
 }
 
-async fn go_on(server: &mut StoppedServer) -> Result<String, RecoverError> {
-    let (id, (term, index)) = (server.id(), server.last());
-    let peer = server.go_on_alone().await?;
+async fn continue_alone(server: &mut StoppedServer) -> Result<String, RecoverError> {
+    let (id, (term, index)) = (server.id(), server.last_term_and_index());
+    let peer = server.force_new_cluster().await?;
     Ok(format!(
         "Server {} goes on alone with everything up to term {term}, position {index}, once it is \
          started.\n\
@@ -92,11 +92,11 @@ async fn go_on(server: &mut StoppedServer) -> Result<String, RecoverError> {
     ))
 }
 
-fn put_aside(server: &StoppedServer, kept: NodeId) -> Result<String, RecoverError> {
-    let aside = server.put_aside()?;
+fn move_log_aside(server: &StoppedServer, survivor: NodeId) -> Result<String, RecoverError> {
+    let backup_path = server.move_aside()?;
     Ok(format!(
-        "This server enters the cluster of {kept} as new when it is started. Its old log is in {}; \
+        "This server enters the cluster of {survivor} as new when it is started. Its old log is in {}; \
          remove that once the cluster has everything.\n",
-        aside.display()
+        backup_path.display()
     ))
 }

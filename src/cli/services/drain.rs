@@ -5,16 +5,16 @@ use std::time::Duration;
 use anyhow::anyhow;
 use itertools::Itertools as _;
 
-use herald_client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
+use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 use herald_client::http::{Method, RequestError, encode};
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 
-use crate::cli::connection::Connection;
+use crate::cli::connection::ConnectionFlags;
 use crate::cli::text::escape;
 use crate::cli::{Exit, block_on, flags, print};
 
 /// Exit code if the agent applied the change but not every server confirmed it.
-const UNCONFIRMED: u8 = 2;
+const EXIT_UNCONFIRMED: u8 = 2;
 
 /// Removes an instance of this agent from lookups, and returns once every live server has confirmed
 /// that.
@@ -26,12 +26,12 @@ const UNCONFIRMED: u8 = 2;
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Stop the drain. An instance that is not drained, or not registered, is not an error.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     undo: bool,
     /// Maximum time to wait for the servers, up to 30s.
-    #[arg(long, value_name = "duration", value_parser = wait, default_value = duration::format(WAIT_DEFAULT))]
+    #[arg(long, value_name = "duration", value_parser = parse_wait, default_value = duration::format(DEFAULT_WAIT))]
     wait: Duration,
     /// ID of the instance.
     id: String,
@@ -46,7 +46,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     } = flags::parse("services drain", arguments)?;
     let mut client = connection.client()?;
     // A stop hook must not hang even if the agent does.
-    client.limit = wait + Duration::from_secs(5);
+    client.timeout = wait + Duration::from_secs(5);
     let wait = duration::format(wait);
     let path = format!(
         "/v1/agent/service/drain/{}?enable={}&wait={}",
@@ -55,7 +55,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         encode(&wait)
     );
     match block_on(client.read(Method::PUT, &path, String::new()))? {
-        Ok((_, report)) => tell(&report, &escape(&id), undo, &wait),
+        Ok((_, report)) => print_report(&report, &escape(&id), undo, &wait),
         // On a unit's first start, this runs before the service is registered.
         Err(error) if undo && is_unknown_service(&error) => {
             print(&format!(
@@ -75,7 +75,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 /// Prints whether all servers confirmed, and fails if they did not.
-fn tell(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
+fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
     let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
         (0, []) => "it knows no living server".to_owned(),
         (all, []) => {
@@ -95,15 +95,15 @@ fn tell(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Ex
         ),
     };
     eprintln!("The agent has the change of service {id} and passes it on, but {reason}.");
-    Err(Exit::Code(UNCONFIRMED))
+    Err(Exit::Code(EXIT_UNCONFIRMED))
 }
 
-fn wait(text: &str) -> Result<Duration, String> {
+fn parse_wait(text: &str) -> Result<Duration, String> {
     match duration::parse(text) {
-        Ok(Span::Forward(wait)) if !wait.is_zero() && wait <= WAIT_MAX => Ok(wait),
+        Ok(SignedDuration::NonNegative(wait)) if !wait.is_zero() && wait <= MAX_WAIT => Ok(wait),
         _ => Err(format!(
             "expected a duration above 0s and up to {}",
-            duration::format(WAIT_MAX)
+            duration::format(MAX_WAIT)
         )),
     }
 }

@@ -12,9 +12,9 @@ use serde_json::{Map, Value, json};
 
 use herald_client::http::{RequestError, encode};
 
-use super::connection::{Connection, ServerRead, with_query};
+use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::text::escape;
-use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
+use super::{Command, Definition, Exit, block_on, commands, dispatch_subcommand, flags, print};
 use crate::config::{self, ServiceFile};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
@@ -25,16 +25,16 @@ pub(super) const COMMANDS: [Command; 3] = commands! {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let about = "Registers, drains and deregisters services with an agent.";
-    dispatch_below("services", about, &COMMANDS, arguments)
+    dispatch_subcommand("services", about, &COMMANDS, arguments)
 }
 
 /// Registers a service described by flags, or the services in JSON or HCL files, with an agent.
 #[derive(Debug, clap::Parser)]
 struct RegisterOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// Address of the instance. Default: the address of the agent's node.
     #[arg(long, value_name = "address")]
     address: Option<String>,
@@ -66,9 +66,9 @@ struct RegisterOptions {
 #[derive(Debug, clap::Parser)]
 struct DeregisterOptions {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    read: ServerRead,
+    read: ReadFlags,
     /// ID of the instance.
     #[arg(long, value_name = "id")]
     id: Option<String>,
@@ -80,7 +80,7 @@ struct DeregisterOptions {
 fn register(arguments: &[String]) -> Result<(), Exit> {
     let options: RegisterOptions = flags::parse("services register", arguments)?;
     let services = match (&options.name, options.files.as_slice()) {
-        (Some(_), [_, ..]) => return Err(both().into()),
+        (Some(_), [_, ..]) => return Err(flags_and_files_error().into()),
         (None, []) => {
             let error = "Service registration requires at least one argument or the -name flag.";
             return Err(anyhow::anyhow!(error).into());
@@ -91,7 +91,9 @@ fn register(arguments: &[String]) -> Result<(), Exit> {
     let client = options.connection.client()?;
     let path = with_query("/v1/agent/service/register", &options.read.parameters());
     for service in services {
-        let name = text(&service, "name").unwrap_or_default().to_owned();
+        let name = string_field(&service, "name")
+            .unwrap_or_default()
+            .to_owned();
         block_on(client.put(&path, &service))?
             .with_context(|| format!("Error registering service {name:?}"))?;
         print(&format!("Registered service: {}\n", escape(&name)));
@@ -102,7 +104,7 @@ fn register(arguments: &[String]) -> Result<(), Exit> {
 fn deregister(arguments: &[String]) -> Result<(), Exit> {
     let options: DeregisterOptions = flags::parse("services deregister", arguments)?;
     let ids = match (options.id, options.files.as_slice()) {
-        (Some(_), [_, ..]) => return Err(both().into()),
+        (Some(_), [_, ..]) => return Err(flags_and_files_error().into()),
         (None, []) => {
             let error = "Service deregistration requires at least one argument or the -id flag.";
             return Err(anyhow::anyhow!(error).into());
@@ -139,7 +141,7 @@ fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     // A common error is to give the service name instead of an instance ID.
     let named = registered.iter().find(|(_, it)| it["Service"] == unknown);
     let named = named.map(|(id, _)| id.as_str());
-    match named.or_else(|| config::nearest(unknown, &ids)) {
+    match named.or_else(|| config::closest_match(unknown, &ids)) {
         Some(id) => format!(", did you mean {id:?}?"),
         None => {
             ". Only the agent that registered a service can remove it: see -http-addr.".to_owned()
@@ -154,22 +156,23 @@ fn is_unknown_service(error: &RequestError) -> bool {
         if status.as_u16() == 404 && text.starts_with("Unknown service ID"))
 }
 
-fn both() -> anyhow::Error {
+fn flags_and_files_error() -> anyhow::Error {
     anyhow::anyhow!("Either flags or files describe services, not both.")
 }
 
-fn text<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
+fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
     let members = service.as_object()?;
     let found = members
         .iter()
-        .find(|(have, _)| have.eq_ignore_ascii_case(key));
+        .find(|(name, _)| name.eq_ignore_ascii_case(key));
     found.and_then(|(_, value)| value.as_str())
 }
 
 /// Returns a service's ID, or its name if it has no ID.
-fn id(service: &Value) -> Option<String> {
-    let id = text(service, "id").filter(|id| !id.is_empty());
-    id.or_else(|| text(service, "name")).map(str::to_owned)
+fn service_id(service: &Value) -> Option<String> {
+    let id = string_field(service, "id").filter(|id| !id.is_empty());
+    id.or_else(|| string_field(service, "name"))
+        .map(str::to_owned)
 }
 
 fn from_flags(name: &str, options: &RegisterOptions) -> Result<Value> {
@@ -221,7 +224,7 @@ fn tagged_address(target: &str) -> Result<Value> {
     Ok(json!({"address": address, "port": port}))
 }
 
-fn warn(file: &ServiceFile) {
+fn print_warnings(file: &ServiceFile) {
     for warning in &file.warnings {
         eprintln!("{warning}");
     }
@@ -232,8 +235,8 @@ fn from_files(files: &[String]) -> Result<Vec<Value>> {
     let mut services = Vec::new();
     for file in files {
         let found = config::read_services(Path::new(file))?;
-        warn(&found);
-        services.extend(found.services.into_iter().map(for_api));
+        print_warnings(&found);
+        services.extend(found.services.into_iter().map(service_for_api));
     }
     Ok(services)
 }
@@ -243,9 +246,9 @@ fn ids_from_files(files: &[String]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for file in files {
         let found = config::read_services_to_remove(Path::new(file))?;
-        warn(&found);
+        print_warnings(&found);
         for service in found.services {
-            let id = id(&service);
+            let id = service_id(&service);
             ids.push(id.with_context(|| format!("{file}: a service has neither id nor name"))?);
         }
     }
@@ -254,17 +257,17 @@ fn ids_from_files(files: &[String]) -> Result<Vec<String>> {
 
 /// Converts a definition from the file format to the API's: keys lose their underscores (the API
 /// ignores case), all checks go into one list, and a check's `id` becomes `checkid`.
-fn for_api(service: Value) -> Value {
+fn service_for_api(service: Value) -> Value {
     let Value::Object(members) = service else {
         return service;
     };
     let mut translated = Map::new();
-    let (mut checks, mut last) = (Vec::new(), Vec::new());
+    let (mut checks, mut trailing_checks) = (Vec::new(), Vec::new());
     for (key, value) in members {
         let key = key.replace('_', "").to_ascii_lowercase();
-        let into = match key.as_str() {
+        let target = match key.as_str() {
             "checks" => &mut checks,
-            "check" => &mut last,
+            "check" => &mut trailing_checks,
             "weights" => {
                 translated.insert(key, weights_for_api(value));
                 continue;
@@ -279,17 +282,17 @@ fn for_api(service: Value) -> Value {
                 continue;
             }
             _ => {
-                translated.insert(key, single(value));
+                translated.insert(key, unwrap_single(value));
                 continue;
             }
         };
         match value {
-            Value::Array(values) => into.extend(values.into_iter().map(check_for_api)),
-            value => into.push(check_for_api(value)),
+            Value::Array(values) => target.extend(values.into_iter().map(check_for_api)),
+            value => target.push(check_for_api(value)),
         }
     }
     // `checks` is numbered before `check`, as in the agent.
-    checks.append(&mut last);
+    checks.append(&mut trailing_checks);
     if !checks.is_empty() {
         translated.insert("checks".to_owned(), Value::Array(checks));
     }
@@ -297,7 +300,7 @@ fn for_api(service: Value) -> Value {
 }
 
 /// Unwraps a single-element list, which files may use for a scalar.
-fn single(value: Value) -> Value {
+fn unwrap_single(value: Value) -> Value {
     match value {
         Value::Array(mut items) if items.len() == 1 => items.remove(0),
         other => other,
@@ -325,9 +328,9 @@ fn check_for_api(check: Value) -> Value {
     let translate = |(key, value): (String, Value)| {
         let key = key.replace('_', "").to_ascii_lowercase();
         match key.as_str() {
-            "id" => ("checkid".to_owned(), single(value)),
+            "id" => ("checkid".to_owned(), unwrap_single(value)),
             "args" | "scriptargs" => (key, value),
-            _ => (key, single(value)),
+            _ => (key, unwrap_single(value)),
         }
     };
     members.into_iter().map(translate).collect()
@@ -338,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn definitions_of_files_are_translated_for_the_api() {
+    fn file_definitions_are_converted_for_the_api() {
         let service = json!({
             "name": ["web"], "enable_tag_override": true, "meta": {"Keep_Me": "1"},
             "weights": {"Passing": 5},
@@ -349,7 +352,7 @@ mod tests {
             "weights": {"passing": 5, "warning": 1},
             "checks": [{"checkid": "c", "ttl": "10s", "deregistercriticalserviceafter": "1m"}],
         });
-        assert_eq!(for_api(service), expected);
+        assert_eq!(service_for_api(service), expected);
     }
 
     #[test]

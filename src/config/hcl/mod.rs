@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use scan::{Scanner, Token};
 
-use herald_base::document::merge::is_listed;
-use herald_base::document::{DEPTH_MAX, Entry, Node, Place, Problem, Value};
+use herald_base::document::merge::is_repeatable;
+use herald_base::document::{Entry, MAX_DEPTH, Node, Problem, SourceLocation, Value};
 
 /// Parses a whole document.
 ///
@@ -28,31 +28,31 @@ pub(super) fn parse(source: &str, text: &str) -> Result<Node, Problem> {
     let mut parser = Parser {
         source: source.into(),
         scanner: Scanner::new(text),
-        next: None,
+        peeked: None,
     };
-    let place = parser.place(1);
+    let location = parser.location(1);
     let value = Value::Object(parser.items(&Token::End, 0)?);
-    Ok(Node { place, value })
+    Ok(Node { location, value })
 }
 
 struct Parser<'a> {
     source: Arc<str>,
     scanner: Scanner<'a>,
     /// A token that was peeked but not consumed, with its line.
-    next: Option<(Token, usize)>,
+    peeked: Option<(Token, usize)>,
 }
 
 impl Parser<'_> {
-    fn place(&self, line: usize) -> Place {
-        Place::new(Arc::clone(&self.source), Some(line))
+    fn location(&self, line: usize) -> SourceLocation {
+        SourceLocation::new(Arc::clone(&self.source), Some(line))
     }
 
     fn problem(&self, line: usize, message: impl Into<String>) -> Problem {
-        Problem::at(self.place(line), message.into())
+        Problem::at(self.location(line), message.into())
     }
 
-    fn take(&mut self) -> Result<(Token, usize), Problem> {
-        if let Some(next) = self.next.take() {
+    fn next_token(&mut self) -> Result<(Token, usize), Problem> {
+        if let Some(next) = self.peeked.take() {
             return Ok(next);
         }
         let scanned = self.scanner.token();
@@ -60,11 +60,11 @@ impl Parser<'_> {
     }
 
     /// Consumes the next token if it equals `expected`.
-    fn take_if(&mut self, wanted: &Token) -> Result<bool, Problem> {
-        let next = self.take()?;
-        let found = next.0 == *wanted;
+    fn consume_if(&mut self, expected: &Token) -> Result<bool, Problem> {
+        let next = self.next_token()?;
+        let found = next.0 == *expected;
         if !found {
-            self.next = Some(next);
+            self.peeked = Some(next);
         }
         Ok(found)
     }
@@ -72,17 +72,17 @@ impl Parser<'_> {
     /// Parses the members of an object, up to and including `end`.
     fn items(&mut self, end: &Token, depth: usize) -> Result<Vec<Entry>, Problem> {
         let mut entries = Vec::new();
-        while !self.take_if(end)? {
+        while !self.consume_if(end)? {
             let entry = self.item(depth)?;
-            add(&mut entries, entry);
-            self.take_if(&Token::Comma)?;
+            add_member(&mut entries, entry);
+            self.consume_if(&Token::Comma)?;
         }
         Ok(entries)
     }
 
     /// Parses one member: an assignment, or a block with its labels.
     fn item(&mut self, depth: usize) -> Result<Entry, Problem> {
-        let (key, line) = match self.take()? {
+        let (key, line) = match self.next_token()? {
             (Token::Word(key) | Token::Text(key), line) => (key, line),
             (other, line) => {
                 let message = format!("expected a key, found {other}");
@@ -91,16 +91,18 @@ impl Parser<'_> {
         };
         let mut labels = Vec::new();
         loop {
-            match self.take()? {
+            match self.next_token()? {
                 (Token::Word(label) | Token::Text(label), _) => labels.push(label),
                 (Token::Assign, _) if labels.is_empty() => {
-                    let node = self.value(depth + 1).map_err(|error| error.below(&key))?;
+                    let node = self
+                        .value(depth + 1)
+                        .map_err(|error| error.with_parent(&key))?;
                     return Ok(self.entry(key, line, node));
                 }
                 (Token::Open, _) => return self.block(key, &labels, line, depth + 1),
                 (other, found) => {
-                    let wanted = if labels.is_empty() { "= or {" } else { "{" };
-                    let message = format!("expected {wanted} after {key:?}, found {other}");
+                    let expected = if labels.is_empty() { "= or {" } else { "{" };
+                    let message = format!("expected {expected} after {key:?}, found {other}");
                     return Err(self.problem(found, message));
                 }
             }
@@ -118,21 +120,25 @@ impl Parser<'_> {
         self.validate_depth(line, depth.saturating_add(labels.len()))?;
         let entries = self.items(&Token::Close, depth + labels.len());
         let mut node = Node {
-            place: self.place(line),
-            value: Value::Object(entries.map_err(|error| error.below(&key))?),
+            location: self.location(line),
+            value: Value::Object(entries.map_err(|error| error.with_parent(&key))?),
         };
         match labels {
-            [name] if is_listed(&key) => {
-                self.name(&mut node, name, line)
-                    .map_err(|error| error.below(&key))?;
+            [name] if is_repeatable(&key) => {
+                self.apply_label(&mut node, name, line)
+                    .map_err(|error| error.with_parent(&key))?;
             }
-            labels => node = labels.iter().rfold(node, |node, label| node.below(label)),
+            labels => {
+                node = labels
+                    .iter()
+                    .rfold(node, |node, label| node.nest_under(label))
+            }
         }
         Ok(self.entry(key, line, node))
     }
 
     /// Sets a block's `name` from its label. Fails if the block has a different name.
-    fn name(&self, node: &mut Node, name: &str, line: usize) -> Result<(), Problem> {
+    fn apply_label(&self, node: &mut Node, name: &str, line: usize) -> Result<(), Problem> {
         let Value::Object(entries) = &mut node.value else {
             return Ok(());
         };
@@ -141,9 +147,9 @@ impl Parser<'_> {
             .find(|entry| entry.key.eq_ignore_ascii_case("name"));
         match given.map(|entry| &entry.node) {
             None => {
-                let place = self.place(line);
+                let location = self.location(line);
                 let value = Value::Text(name.to_owned());
-                let entry = self.entry("name".to_owned(), line, Node { place, value });
+                let entry = self.entry("name".to_owned(), line, Node { location, value });
                 entries.insert(0, entry);
                 Ok(())
             }
@@ -152,15 +158,15 @@ impl Parser<'_> {
                 ..
             }) if given == name => Ok(()),
             Some(given) => Err(Problem::at(
-                given.place.clone(),
+                given.location.clone(),
                 format!("differs from the block's label {name:?}, give only one of them"),
             )
-            .below("name")),
+            .with_parent("name")),
         }
     }
 
     fn value(&mut self, depth: usize) -> Result<Node, Problem> {
-        let (token, line) = self.take()?;
+        let (token, line) = self.next_token()?;
         self.validate_depth(line, depth)?;
         let value = match token {
             Token::Text(text) => Value::Text(text),
@@ -181,17 +187,17 @@ impl Parser<'_> {
             }
         };
         Ok(Node {
-            place: self.place(line),
+            location: self.location(line),
             value,
         })
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, Problem> {
         let mut items = Vec::new();
-        while !self.take_if(&Token::ListClose)? {
+        while !self.consume_if(&Token::ListClose)? {
             items.push(self.value(depth + 1)?);
-            if !self.take_if(&Token::Comma)? {
-                let (found, line) = self.take()?;
+            if !self.consume_if(&Token::Comma)? {
+                let (found, line) = self.next_token()?;
                 if found == Token::ListClose {
                     break;
                 }
@@ -203,12 +209,12 @@ impl Parser<'_> {
     }
 
     fn entry(&self, key: String, line: usize, node: Node) -> Entry {
-        Entry::new(key, self.place(line), node)
+        Entry::new(key, self.location(line), node)
     }
 
     fn validate_depth(&self, line: usize, depth: usize) -> Result<(), Problem> {
-        if depth > DEPTH_MAX {
-            let message = format!("nested deeper than {DEPTH_MAX} levels");
+        if depth > MAX_DEPTH {
+            let message = format!("nested deeper than {MAX_DEPTH} levels");
             return Err(self.problem(line, message));
         }
         Ok(())
@@ -216,31 +222,31 @@ impl Parser<'_> {
 }
 
 /// Adds a member to an object, merging it with an existing member of the same key.
-fn add(entries: &mut Vec<Entry>, other: Entry) {
+fn add_member(entries: &mut Vec<Entry>, other: Entry) {
     let Some(entry) = entries.iter_mut().find(|entry| entry.key == other.key) else {
         entries.push(other);
         return;
     };
-    if is_listed(&other.key) {
-        entry.node.make_list();
+    if is_repeatable(&other.key) {
+        entry.node.wrap_in_list();
     }
     match (&mut entry.node.value, other.node.value) {
-        (Value::List(items), value @ Value::Object(_)) if is_listed(&other.key) => {
-            let place = other.node.place;
-            items.push(Node { place, value });
+        (Value::List(items), value @ Value::Object(_)) if is_repeatable(&other.key) => {
+            let location = other.node.location;
+            items.push(Node { location, value });
         }
         (Value::List(items), Value::List(more)) => items.extend(more),
         (Value::Object(members), Value::Object(more)) => {
             for member in more {
-                add(members, member);
+                add_member(members, member);
             }
         }
         (_, value) => {
             entry.node = Node {
-                place: other.node.place,
+                location: other.node.location,
                 value,
             };
-            entry.replaces = Some(std::mem::replace(&mut entry.place, other.place));
+            entry.replaces = Some(std::mem::replace(&mut entry.location, other.location));
         }
     }
 }

@@ -41,7 +41,7 @@ impl fmt::Display for Token {
 }
 
 /// A line number and an error message.
-type Mistake = (usize, String);
+type ScanError = (usize, String);
 
 /// Produces the tokens of a document in order.
 pub(super) struct Scanner<'a> {
@@ -60,13 +60,13 @@ impl<'a> Scanner<'a> {
 
     /// Returns the next token and the line it starts on. Keeps returning [`Token::End`] at the end
     /// of input.
-    pub(super) fn token(&mut self) -> Result<(Token, usize), Mistake> {
-        self.skip()?;
+    pub(super) fn token(&mut self) -> Result<(Token, usize), ScanError> {
+        self.skip_trivia()?;
         let line = self.line;
-        let Some(letter) = self.peek() else {
+        let Some(ch) = self.peek() else {
             return Ok((Token::End, line));
         };
-        let single = match letter {
+        let single = match ch {
             '=' => Some(Token::Assign),
             ',' => Some(Token::Comma),
             '{' => Some(Token::Open),
@@ -75,7 +75,7 @@ impl<'a> Scanner<'a> {
             ']' => Some(Token::ListClose),
             _ => None,
         };
-        let token = match (single, letter) {
+        let token = match (single, ch) {
             (Some(token), _) => {
                 self.next();
                 token
@@ -86,9 +86,9 @@ impl<'a> Scanner<'a> {
             }
             (None, '<') => Token::Text(self.heredoc(line)?),
             (None, '-' | '0'..='9') => self.number(line)?,
-            (None, letter) if letter.is_alphabetic() || letter == '_' => {
-                let part = |letter: char| letter.is_alphanumeric() || "_-.".contains(letter);
-                Token::Word(self.take_while(part).to_owned())
+            (None, ch) if ch.is_alphabetic() || ch == '_' => {
+                let predicate = |ch: char| ch.is_alphanumeric() || "_-.".contains(ch);
+                Token::Word(self.take_while(predicate).to_owned())
             }
             (None, ':') => return Err((line, "found :, write key = value".to_owned())),
             (None, other) => return Err((line, format!("{other:?} does not belong here"))),
@@ -101,14 +101,14 @@ impl<'a> Scanner<'a> {
     }
 
     fn next(&mut self) -> Option<char> {
-        let letter = self.peek()?;
-        self.rest = self.rest.get(letter.len_utf8()..).unwrap_or_default();
-        self.line += usize::from(letter == '\n');
-        Some(letter)
+        let ch = self.peek()?;
+        self.rest = self.rest.get(ch.len_utf8()..).unwrap_or_default();
+        self.line += usize::from(ch == '\n');
+        Some(ch)
     }
 
-    fn take_while(&mut self, part: impl Fn(char) -> bool) -> &'a str {
-        let end = self.rest.find(|letter| !part(letter));
+    fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
+        let end = self.rest.find(|ch| !predicate(ch));
         let (taken, rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
         self.line += taken.matches('\n').count();
         self.rest = rest;
@@ -116,11 +116,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips whitespace and comments.
-    fn skip(&mut self) -> Result<(), Mistake> {
+    fn skip_trivia(&mut self) -> Result<(), ScanError> {
         loop {
             self.take_while(char::is_whitespace);
             if self.rest.starts_with('#') || self.rest.starts_with("//") {
-                self.take_while(|letter| letter != '\n');
+                self.take_while(|ch| ch != '\n');
             } else if self.rest.starts_with("/*") {
                 let line = self.line;
                 // The opening star cannot also close the comment: `/*/` only opens one.
@@ -137,7 +137,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Scans a string up to its closing quote.
-    fn quoted(&mut self, line: usize) -> Result<String, Mistake> {
+    fn quoted(&mut self, line: usize) -> Result<String, ScanError> {
         let mut text = String::new();
         loop {
             match self.next() {
@@ -151,18 +151,18 @@ impl<'a> Scanner<'a> {
                     let message = "the string does not end in its line: write \\n or a heredoc";
                     return Err((line, message.to_owned()));
                 }
-                Some(letter) => text.push(letter),
+                Some(ch) => text.push(ch),
                 None => return Err((line, "the string does not end".to_owned())),
             }
         }
     }
 
     /// Copies everything from `{` to its matching `}` verbatim, including quotes.
-    fn interpolation(&mut self, text: &mut String, line: usize) -> Result<(), Mistake> {
+    fn interpolation(&mut self, text: &mut String, line: usize) -> Result<(), ScanError> {
         let mut depth = 0_usize;
-        while let Some(letter) = self.next() {
-            text.push(letter);
-            match letter {
+        while let Some(ch) = self.next() {
+            text.push(ch);
+            match ch {
                 '{' => depth += 1,
                 '}' if depth == 1 => return Ok(()),
                 '}' => depth -= 1,
@@ -173,10 +173,10 @@ impl<'a> Scanner<'a> {
         Err((line, "${ has no closing }".to_owned()))
     }
 
-    fn escape(&mut self) -> Result<char, Mistake> {
+    fn escape(&mut self) -> Result<char, ScanError> {
         let line = self.line;
-        let letter = self.next();
-        let (digits, radix) = match letter {
+        let ch = self.next();
+        let (digits, radix) = match ch {
             Some('n') => return Ok('\n'),
             Some('t') => return Ok('\t'),
             Some('r') => return Ok('\r'),
@@ -184,21 +184,21 @@ impl<'a> Scanner<'a> {
             Some('b') => return Ok('\u{8}'),
             Some('f') => return Ok('\u{c}'),
             Some('v') => return Ok('\u{b}'),
-            Some(letter @ ('\\' | '"')) => return Ok(letter),
+            Some(ch @ ('\\' | '"')) => return Ok(ch),
             Some('x') => (2, 16),
             Some('u') => (4, 16),
             Some('U') => (8, 16),
             Some(digit @ '0'..='7') => {
                 let digits = format!("{digit}{}", self.digits(2));
-                return code(&digits, 3, 8).ok_or_else(|| bad_escape(line, &digits));
+                return decode_char(&digits, 3, 8).ok_or_else(|| bad_escape(line, &digits));
             }
             other => return Err(bad_escape(line, &String::from_iter(other))),
         };
         let found = self.digits(digits);
-        let all = format!("{}{found}", String::from_iter(letter));
+        let all = format!("{}{found}", String::from_iter(ch));
         // `\x` and octal escapes denote a single byte, which is a character only if it is ASCII.
-        code(&found, digits, radix)
-            .filter(|letter| digits > 2 || letter.is_ascii())
+        decode_char(&found, digits, radix)
+            .filter(|ch| digits > 2 || ch.is_ascii())
             .ok_or_else(|| bad_escape(line, &all))
     }
 
@@ -212,67 +212,67 @@ impl<'a> Scanner<'a> {
 
     /// Scans a heredoc, from `<<MARK` to a line that is `MARK`. `<<-MARK` strips the closing line's
     /// indentation if all other lines share it.
-    fn heredoc(&mut self, line: usize) -> Result<String, Mistake> {
-        let begin = self.take_while(|letter| letter != '\n');
+    fn heredoc(&mut self, line: usize) -> Result<String, ScanError> {
+        let opener = self.take_while(|ch| ch != '\n');
         self.next();
-        let mark = begin.strip_prefix("<<");
-        let mark = mark.ok_or_else(|| (line, "'<' does not belong here".to_owned()))?;
-        let (indented, mark) = match mark.strip_prefix('-') {
-            Some(mark) => (true, mark),
-            None => (false, mark),
+        let marker = opener.strip_prefix("<<");
+        let marker = marker.ok_or_else(|| (line, "'<' does not belong here".to_owned()))?;
+        let (indented, marker) = match marker.strip_prefix('-') {
+            Some(marker) => (true, marker),
+            None => (false, marker),
         };
-        let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
-        if mark.is_empty() || !mark.chars().all(is_word) {
+        let is_word = |ch: char| ch.is_alphanumeric() || ch == '_';
+        if marker.is_empty() || !marker.chars().all(is_word) {
             return Err((
                 line,
-                format!("{begin:?} does not start a heredoc: write <<EOF"),
+                format!("{opener:?} does not start a heredoc: write <<EOF"),
             ));
         }
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
-            let found = self.take_while(|letter| letter != '\n');
+            let found = self.take_while(|ch| ch != '\n');
             // Leave the newline after the marker unconsumed: it may end the item.
-            if found.trim() == mark {
-                let margin = found.get(..found.len() - found.trim_start().len());
-                return Ok(joined(&lines, margin.filter(|_| indented)));
+            if found.trim() == marker {
+                let indent = found.get(..found.len() - found.trim_start().len());
+                return Ok(join_lines(&lines, indent.filter(|_| indented)));
             }
             self.next();
             lines.push(found);
         }
-        Err((line, format!("the heredoc <<{mark} does not end")))
+        Err((line, format!("the heredoc <<{marker} does not end")))
     }
 
-    fn number(&mut self, line: usize) -> Result<Token, Mistake> {
+    fn number(&mut self, line: usize) -> Result<Token, ScanError> {
         let mut end = 0;
-        let mut before = ' ';
-        for letter in self.rest.chars() {
-            let sign = "+-".contains(letter) && (end == 0 || "eE".contains(before));
-            if !(letter.is_ascii_alphanumeric() || letter == '.' || sign) {
+        let mut previous = ' ';
+        for ch in self.rest.chars() {
+            let sign = "+-".contains(ch) && (end == 0 || "eE".contains(previous));
+            if !(ch.is_ascii_alphanumeric() || ch == '.' || sign) {
                 break;
             }
-            end += letter.len_utf8();
-            before = letter;
+            end += ch.len_utf8();
+            previous = ch;
         }
         let (text, rest) = self.rest.split_at(end);
         self.rest = rest;
-        let number = whole(text).or_else(|| fraction(text));
+        let number = parse_integer(text).or_else(|| parse_float(text));
         let message = || format!("{text:?} is not a number that fits 64 bits");
         number.map(Token::Number).ok_or_else(|| (line, message()))
     }
 }
 
-fn joined(lines: &[&str], margin: Option<&str>) -> String {
-    let margin = margin.filter(|margin| lines.iter().all(|line| line.starts_with(margin)));
-    let margin = margin.unwrap_or_default();
+fn join_lines(lines: &[&str], indent: Option<&str>) -> String {
+    let indent = indent.filter(|indent| lines.iter().all(|line| line.starts_with(indent)));
+    let indent = indent.unwrap_or_default();
     let mut text = String::new();
     for line in lines {
-        text.push_str(line.strip_prefix(margin).unwrap_or(line));
+        text.push_str(line.strip_prefix(indent).unwrap_or(line));
         text.push('\n');
     }
     text
 }
 
-fn bad_escape(line: usize, text: &str) -> Mistake {
+fn bad_escape(line: usize, text: &str) -> ScanError {
     (
         line,
         format!("\\{} is not a valid escape", text.escape_debug()),
@@ -280,13 +280,13 @@ fn bad_escape(line: usize, text: &str) -> Mistake {
 }
 
 /// Converts an escape's digits to a character, if all `count` digits are present.
-fn code(digits: &str, count: usize, radix: u32) -> Option<char> {
+fn decode_char(digits: &str, count: usize, radix: u32) -> Option<char> {
     let code = u32::from_str_radix(digits, radix).ok();
     let code = code.filter(|_| digits.len() == count)?;
-    char::from_u32(code).filter(|letter| radix != 8 || letter.is_ascii())
+    char::from_u32(code).filter(|ch| radix != 8 || ch.is_ascii())
 }
 
-fn whole(text: &str) -> Option<Number> {
+fn parse_integer(text: &str) -> Option<Number> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => ("-", digits),
         None => ("", text),
@@ -309,10 +309,10 @@ fn whole(text: &str) -> Option<Number> {
     }
 }
 
-fn fraction(text: &str) -> Option<Number> {
-    let plain = |letter: char| letter.is_ascii_digit() || ".eE+-".contains(letter);
+fn parse_float(text: &str) -> Option<Number> {
+    let plain = |ch: char| ch.is_ascii_digit() || ".eE+-".contains(ch);
     if !text.chars().all(plain) || !text.contains(['.', 'e', 'E']) {
         return None;
     }
-    Number::from_f64(text.parse().ok()?).map(merge::whole)
+    Number::from_f64(text.parse().ok()?).map(merge::normalize_number)
 }

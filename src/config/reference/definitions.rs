@@ -92,27 +92,27 @@ http_handler_config.tls_skip_verify: Accepts any certificate.
 token: Has no effect.";
 
 /// Renders the field table for a list of definitions, in the order of `descriptions`.
-pub(super) fn fields(list: &Shape, meanings: &str) -> String {
+pub(super) fn fields(list: &Shape, descriptions: &str) -> String {
     let Shape::List(definition) = list else {
         panic!("{list:?} is not a list of definitions");
     };
     let mut fields = flatten("", definition);
-    let rows = meanings.lines().map(|line| {
-        let (name, meaning) = line.split_once(": ").unwrap();
+    let rows = descriptions.lines().map(|line| {
+        let (name, description) = line.split_once(": ").unwrap();
         let shape = fields.remove(name);
         let shape = shape.unwrap_or_else(|| panic!("no definition has the field {name}"));
-        [format!("`{name}`"), meaning.to_owned(), values(&shape)]
+        [format!("`{name}`"), description.to_owned(), values(&shape)]
     });
     let table = table(["field", "meaning", "value"], rows);
     if fields.is_empty() {
         return table;
     }
-    let refused = fields.iter().map(|(name, shape)| {
+    let unsupported = fields.iter().map(|(name, shape)| {
         assert_eq!(*shape, Shape::Unsupported, "{name} has no description");
         format!("`{name}`")
     });
-    let refused = refused.format(", ");
+    let unsupported = unsupported.format(", ");
     format!(
-        "{table}\nThese fields are rejected unless their value leaves the feature off: {refused}."
+        "{table}\nThese fields are rejected unless their value leaves the feature off: {unsupported}."
     )
 }

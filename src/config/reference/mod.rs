@@ -11,13 +11,13 @@ use std::net::Ipv4Addr;
 use itertools::Itertools as _;
 
 use herald_base::document::keys::{Description, Keys as _};
-use herald_base::document::page::{assert_parts, table};
+use herald_base::document::page::{assert_sections, table};
 use herald_base::document::shape::Shape;
 use herald_base::document::snake_case;
 use herald_base::log::FileConfig;
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 
-use super::identity::{Host, Identity};
+use super::identity::{HostSettings, Identity};
 use super::{Config, assemble};
 
 /// Value shapes by setting path, such as `ports.dns`.
@@ -27,7 +27,7 @@ type FlagNames = BTreeMap<&'static str, &'static str>;
 
 /// Asserts that the page is up to date and mentions every setting that the agent accepts.
 pub(crate) fn assert_current(flags: &FlagNames) {
-    let keys = flatten("", &Shape::of(|node| assemble::read(&node)));
+    let keys = flatten("", &Shape::infer(|node| assemble::read(&node)));
     let (service, check) = (&keys["service"], &keys["check"]);
     let parts = [
         ("keys", key_tables(&keys, flags)),
@@ -43,7 +43,7 @@ pub(crate) fn assert_current(flags: &FlagNames) {
         ("refused", names(&keys, &Shape::Unsupported)),
         ("ignored", names(&keys, &Shape::Any)),
     ];
-    let page = assert_parts("configuration.md", &parts);
+    let page = assert_sections("configuration.md", &parts);
     for key in keys.keys() {
         assert!(
             page.contains(&format!("`{key}`")),
@@ -72,10 +72,10 @@ fn names(keys: &Shapes, wanted: &Shape) -> String {
 
 /// Describes the settings of an agent with every component enabled and at its defaults.
 fn descriptions() -> Vec<Description> {
-    let host = Host {
+    let host = HostSettings {
         node: "node".parse().ok(),
         bind: Ipv4Addr::LOCALHOST.into(),
-        ..Host::default()
+        ..HostSettings::default()
     };
     let identity = host.identity(true).unwrap();
     let server = Identity {
@@ -86,7 +86,7 @@ fn descriptions() -> Vec<Description> {
         identity,
         ..Config::new(&host, &server)
     };
-    let (host, log) = (Host::default(), FileConfig::default());
+    let (host, log) = (HostSettings::default(), FileConfig::default());
     [host.describe(), log.describe(), config.describe()].concat()
 }
 
@@ -159,11 +159,11 @@ fn default(debug: &str, values: &str) -> String {
     let bare = inner.trim_matches(['"', '[', ']', '{', '}', ')']);
     let text = match duration::parse(bare) {
         _ if bare.is_empty() || bare == "None" => return "none".to_owned(),
-        Ok(Span::Forward(time)) if values.starts_with("a duration") => {
+        Ok(SignedDuration::NonNegative(time)) if values.starts_with("a duration") => {
             let text = duration::format(time);
             text.replace("m0s", "m").replace("h0m", "h")
         }
-        Ok(Span::Forward(time)) => time.as_secs().to_string(),
+        Ok(SignedDuration::NonNegative(time)) => time.as_secs().to_string(),
         _ => bare.to_lowercase(),
     };
     format!("`{text}`")

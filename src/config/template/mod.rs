@@ -8,20 +8,20 @@ use nix::net::if_::InterfaceFlags;
 
 use herald_types::Pattern;
 
-use super::interfaces::{Interface, networks_of, parse_network};
+use super::interfaces::{Interface, parse_network, rfc_networks};
 
 /// Maximum length of a template, in bytes.
-const OCTETS_MAX: usize = 4_096;
+const MAX_TEMPLATE_BYTES: usize = 4_096;
 
 /// Replaces every `{{ … }}` in `text` with what it selects from `interfaces`, which may be nothing.
 ///
 /// # Errors
 /// Returns a message that names the invalid part.
 pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, String> {
-    if text.len() > OCTETS_MAX {
-        let octets = text.len();
+    if text.len() > MAX_TEMPLATE_BYTES {
+        let bytes = text.len();
         return Err(format!(
-            "address template of {octets} octets, at most {OCTETS_MAX} are allowed"
+            "address template of {bytes} octets, at most {MAX_TEMPLATE_BYTES} are allowed"
         ));
     }
     let mut expanded = String::new();
@@ -31,9 +31,9 @@ pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, Str
             .split_once("}}")
             .ok_or_else(|| format!("address template {text:?} has no closing }}}}"))?;
         expanded.push_str(before);
-        let chosen = evaluate(template, interfaces)
+        let selected = evaluate(template, interfaces)
             .map_err(|reason| format!("address template {text:?}: {reason}"))?;
-        expanded.push_str(&chosen);
+        expanded.push_str(&selected);
         rest = after;
     }
     expanded.push_str(rest);
@@ -47,21 +47,21 @@ enum PipeValue {
 }
 
 fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> {
-    let mut passed = None;
-    for words in stages(template)? {
+    let mut piped = None;
+    for words in parse_stages(template)? {
         let Some((name, arguments)) = words.split_first() else {
             return Err("a part between | is empty".to_owned());
         };
         let Word::Name(name) = name else {
             return Err(format!("{name} is not a function name"));
         };
-        passed = Some(match passed {
-            None => source(name, arguments, interfaces)?,
-            Some(PipeValue::Interfaces(found)) => stage(name, arguments, found)?,
+        piped = Some(match piped {
+            None => evaluate_source(name, arguments, interfaces)?,
+            Some(PipeValue::Interfaces(selection)) => evaluate_stage(name, arguments, selection)?,
             Some(PipeValue::Text(_)) => return Err(format!("{name} takes interfaces, not a text")),
         });
     }
-    match passed {
+    match piped {
         None => Err("it is empty".to_owned()),
         Some(PipeValue::Interfaces(_)) => {
             Err("it ends with interfaces: add | attr \"address\"".to_owned())
@@ -87,27 +87,27 @@ impl std::fmt::Display for Word {
 }
 
 /// Tokenizes a template and splits it into pipeline stages at `|`.
-fn stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
+fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
     let mut stages = vec![Vec::new()];
-    let mut letters = template.trim_matches('-').chars().peekable();
-    while let Some(&letter) = letters.peek() {
-        let word = match letter {
+    let mut chars = template.trim_matches('-').chars().peekable();
+    while let Some(&ch) = chars.peek() {
+        let word = match ch {
             blank if blank.is_whitespace() => {
-                letters.next();
+                chars.next();
                 continue;
             }
             '|' => {
-                letters.next();
+                chars.next();
                 stages.push(Vec::new());
                 continue;
             }
             '"' | '`' => {
-                letters.next();
-                Word::Text(quoted(&mut letters, letter)?)
+                chars.next();
+                Word::Text(quoted(&mut chars, ch)?)
             }
             other if other.is_alphanumeric() => {
                 let mut name = String::new();
-                while let Some(part) = letters.next_if(|letter| letter.is_alphanumeric()) {
+                while let Some(part) = chars.next_if(|ch| ch.is_alphanumeric()) {
                     name.push(part);
                 }
                 Word::Name(name)
@@ -121,12 +121,12 @@ fn stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
     Ok(stages)
 }
 
-fn quoted(letters: &mut impl Iterator<Item = char>, quote: char) -> Result<String, String> {
+fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String, String> {
     let mut text = String::new();
-    while let Some(letter) = letters.next() {
-        match letter {
-            letter if letter == quote => return Ok(text),
-            '\\' if quote == '"' => match letters.next() {
+    while let Some(ch) = chars.next() {
+        match ch {
+            ch if ch == quote => return Ok(text),
+            '\\' if quote == '"' => match chars.next() {
                 Some(escaped @ ('\\' | '"')) => text.push(escaped),
                 other => {
                     return Err(format!(
@@ -135,62 +135,74 @@ fn quoted(letters: &mut impl Iterator<Item = char>, quote: char) -> Result<Strin
                     ));
                 }
             },
-            letter => text.push(letter),
+            ch => text.push(ch),
         }
     }
     Err(format!("{text:?} has no closing quote"))
 }
 
 /// Evaluates the first stage of a pipeline.
-fn source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue, String> {
-    let interfaces = |found| Ok(PipeValue::Interfaces(found));
+fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue, String> {
+    let interfaces = |selection| Ok(PipeValue::Interfaces(selection));
     match (name, arguments) {
         ("GetAllInterfaces", []) => interfaces(all.to_vec()),
-        ("GetDefaultInterfaces", []) => {
-            interfaces(all.iter().filter(|own| own.default).cloned().collect())
-        }
+        ("GetDefaultInterfaces", []) => interfaces(
+            all.iter()
+                .filter(|iface| iface.has_default_route)
+                .cloned()
+                .collect(),
+        ),
         ("GetPrivateInterfaces", []) => interfaces(usable(all, true)),
         ("GetPublicInterfaces", []) => interfaces(usable(all, false)),
-        ("GetPrivateIP", []) => Ok(first(&usable(all, true))),
+        ("GetPrivateIP", []) => Ok(first_address(&usable(all, true))),
         ("GetPrivateIPs", []) => join(&usable(all, true), "address", " "),
-        ("GetPublicIP", []) => Ok(first(&usable(all, false))),
+        ("GetPublicIP", []) => Ok(first_address(&usable(all, false))),
         ("GetPublicIPs", []) => join(&usable(all, false), "address", " "),
         ("GetInterfaceIP", [Word::Text(pattern)]) => {
-            let mut found = of_interface(all, pattern)?;
-            found.retain(Interface::is_forwardable);
-            Ok(first(&found))
+            let mut selection = matching_interfaces(all, pattern)?;
+            selection.retain(Interface::is_forwardable);
+            Ok(first_address(&selection))
         }
         ("GetInterfaceIPs", [Word::Text(pattern)]) => {
-            join(&of_interface(all, pattern)?, "address", " ")
+            join(&matching_interfaces(all, pattern)?, "address", " ")
         }
         _ => Err(unsupported(name, arguments)),
     }
 }
 
 /// Evaluates a later stage of a pipeline.
-fn stage(name: &str, arguments: &[Word], mut found: Vec<Interface>) -> Result<PipeValue, String> {
+fn evaluate_stage(
+    name: &str,
+    arguments: &[Word],
+    mut selection: Vec<Interface>,
+) -> Result<PipeValue, String> {
     match (name, arguments) {
         ("include", [Word::Text(by), Word::Text(value)]) => {
-            let fits = filter(by, value)?;
-            found.retain(fits);
+            let matches = filter(by, value)?;
+            selection.retain(matches);
         }
         ("exclude", [Word::Text(by), Word::Text(value)]) => {
-            let fits = filter(by, value)?;
-            found.retain(|own| !fits(own));
+            let matches = filter(by, value)?;
+            selection.retain(|iface| !matches(iface));
         }
-        ("sort", [Word::Text(keys)]) => sort(&mut found, keys)?,
-        ("limit", [Word::Name(count)]) => found.truncate(number(count)?),
-        ("offset", [Word::Name(count)]) => drop(found.drain(..number(count)?.min(found.len()))),
+        ("sort", [Word::Text(keys)]) => sort(&mut selection, keys)?,
+        ("limit", [Word::Name(count)]) => selection.truncate(number(count)?),
+        ("offset", [Word::Name(count)]) => {
+            drop(selection.drain(..number(count)?.min(selection.len())))
+        }
         ("attr", [Word::Text(name)]) => {
-            let value = found.first().map(|own| attribute(own, name)).transpose()?;
+            let value = selection
+                .first()
+                .map(|iface| attribute(iface, name))
+                .transpose()?;
             return Ok(PipeValue::Text(value.unwrap_or_default()));
         }
         ("join", [Word::Text(name), Word::Text(separator)]) => {
-            return join(&found, name, separator);
+            return join(&selection, name, separator);
         }
         _ => return Err(unsupported(name, arguments)),
     }
-    Ok(PipeValue::Interfaces(found))
+    Ok(PipeValue::Interfaces(selection))
 }
 
 fn unsupported(name: &str, arguments: &[Word]) -> String {
@@ -206,25 +218,27 @@ fn number(text: &str) -> Result<usize, String> {
 /// Returns the private or public addresses that others can reach, ordered by default route first,
 /// then IPv4 before IPv6, then larger network.
 fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
-    let fits = |own: &&Interface| {
-        own.has(InterfaceFlags::IFF_UP) && own.is_forwardable() && own.is_private() == private
+    let matches = |iface: &&Interface| {
+        iface.has_flag(InterfaceFlags::IFF_UP)
+            && iface.is_forwardable()
+            && iface.is_private() == private
     };
-    let mut found: Vec<Interface> = all.iter().filter(fits).cloned().collect();
-    found.sort_by(|left, right| {
+    let mut selection: Vec<Interface> = all.iter().filter(matches).cloned().collect();
+    selection.sort_by(|left, right| {
         let by_default = left.compare_default(right);
         by_default.then_with(|| by_type_and_size(left, right))
     });
-    found
+    selection
 }
 
 /// Returns the addresses of interfaces whose name matches, ordered by IPv4 before IPv6, then larger
 /// network.
-fn of_interface(all: &[Interface], pattern: &str) -> Result<Vec<Interface>, String> {
-    let pattern = expression(pattern)?;
-    let fits = |own: &&Interface| pattern.is_match(&own.name);
-    let mut found: Vec<Interface> = all.iter().filter(fits).cloned().collect();
-    found.sort_by(by_type_and_size);
-    Ok(found)
+fn matching_interfaces(all: &[Interface], pattern: &str) -> Result<Vec<Interface>, String> {
+    let pattern = compile_regex(pattern)?;
+    let matches = |iface: &&Interface| pattern.is_match(&iface.name);
+    let mut selection: Vec<Interface> = all.iter().filter(matches).cloned().collect();
+    selection.sort_by(by_type_and_size);
+    Ok(selection)
 }
 
 fn by_type_and_size(left: &Interface, right: &Interface) -> Ordering {
@@ -232,23 +246,23 @@ fn by_type_and_size(left: &Interface, right: &Interface) -> Ordering {
     by_type.then_with(|| left.compare_size(right))
 }
 
-fn first(found: &[Interface]) -> PipeValue {
-    let address = found.first().map(|own| own.address.to_string());
+fn first_address(selection: &[Interface]) -> PipeValue {
+    let address = selection.first().map(|iface| iface.address.to_string());
     PipeValue::Text(address.unwrap_or_default())
 }
 
-fn join(found: &[Interface], name: &str, separator: &str) -> Result<PipeValue, String> {
-    let values = found.iter().map(|own| attribute(own, name));
+fn join(selection: &[Interface], name: &str, separator: &str) -> Result<PipeValue, String> {
+    let values = selection.iter().map(|iface| attribute(iface, name));
     let values: Vec<String> = values.collect::<Result<_, _>>()?;
     Ok(PipeValue::Text(values.join(separator)))
 }
 
-fn attribute(own: &Interface, name: &str) -> Result<String, String> {
+fn attribute(iface: &Interface, name: &str) -> Result<String, String> {
     Ok(match name.to_ascii_lowercase().as_str() {
-        "address" | "host" => own.address.to_string(),
-        "name" => own.name.clone(),
-        "network" => own.network().to_string(),
-        "type" if own.address.is_ipv4() => "IPv4".to_owned(),
+        "address" | "host" => iface.address.to_string(),
+        "name" => iface.name.clone(),
+        "network" => iface.network().to_string(),
+        "type" if iface.address.is_ipv4() => "IPv4".to_owned(),
         "type" => "IPv6".to_owned(),
         _ => return Err(format!("attribute {name:?} is not supported")),
     })
@@ -259,38 +273,38 @@ type Filter = Box<dyn Fn(&Interface) -> bool>;
 fn filter(by: &str, value: &str) -> Result<Filter, String> {
     Ok(match by.to_ascii_lowercase().as_str() {
         "name" => {
-            let pattern = expression(value)?;
-            Box::new(move |own| pattern.is_match(&own.name))
+            let pattern = compile_regex(value)?;
+            Box::new(move |iface| pattern.is_match(&iface.name))
         }
         "address" => {
-            let pattern = expression(value)?;
-            Box::new(move |own| pattern.is_match(&own.address.to_string()))
+            let pattern = compile_regex(value)?;
+            Box::new(move |iface| pattern.is_match(&iface.address.to_string()))
         }
         "network" => {
             let networks: Vec<_> = value
                 .split('|')
                 .map(parse_network)
                 .collect::<Result<_, _>>()?;
-            Box::new(move |own| networks.iter().any(|it| it.contains(&own.address)))
+            Box::new(move |iface| networks.iter().any(|it| it.contains(&iface.address)))
         }
         "flag" | "flags" => {
             let flags: Vec<fn(&Interface) -> bool> =
                 value.split('|').map(flag).collect::<Result<_, _>>()?;
-            Box::new(move |own| flags.iter().all(|flag| flag(own)))
+            Box::new(move |iface| flags.iter().all(|flag| flag(iface)))
         }
         "size" => {
             let prefix = value.parse::<u8>();
             let prefix = prefix.map_err(|_| format!("size {value:?} is not a prefix length"))?;
-            Box::new(move |own| own.prefix == prefix)
+            Box::new(move |iface| iface.prefix == prefix)
         }
         "rfc" | "rfcs" => {
             let tables: Vec<_> = value.split('|').map(rfc).collect::<Result<_, _>>()?;
-            Box::new(move |own| tables.iter().any(|networks| own.is_in(networks)))
+            Box::new(move |iface| tables.iter().any(|networks| iface.is_in(networks)))
         }
         "type" => match value.to_ascii_lowercase().as_str() {
             "ip" => Box::new(|_| true),
-            "ipv4" => Box::new(|own| own.address.is_ipv4()),
-            "ipv6" => Box::new(|own| own.address.is_ipv6()),
+            "ipv4" => Box::new(|iface| iface.address.is_ipv4()),
+            "ipv6" => Box::new(|iface| iface.address.is_ipv6()),
             _ => return Err(format!("type {value:?} is not supported")),
         },
         _ => return Err(format!("filter {by:?} is not supported")),
@@ -298,37 +312,37 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
 }
 
 fn rfc(text: &str) -> Result<&'static [&'static str], String> {
-    let networks = text.parse().ok().and_then(networks_of);
+    let networks = text.parse().ok().and_then(rfc_networks);
     networks.ok_or_else(|| format!("RFC {text:?} is not supported"))
 }
 
 fn flag(name: &str) -> Result<fn(&Interface) -> bool, String> {
     Ok(match name.to_ascii_lowercase().as_str() {
-        "up" => |own| own.has(InterfaceFlags::IFF_UP),
-        "down" => |own| !own.has(InterfaceFlags::IFF_UP),
-        "broadcast" => |own| own.has(InterfaceFlags::IFF_BROADCAST),
-        "loopback" => |own| own.has(InterfaceFlags::IFF_LOOPBACK),
-        "multicast" => |own| own.has(InterfaceFlags::IFF_MULTICAST),
-        "point-to-point" => |own| own.has(InterfaceFlags::IFF_POINTOPOINT),
+        "up" => |iface| iface.has_flag(InterfaceFlags::IFF_UP),
+        "down" => |iface| !iface.has_flag(InterfaceFlags::IFF_UP),
+        "broadcast" => |iface| iface.has_flag(InterfaceFlags::IFF_BROADCAST),
+        "loopback" => |iface| iface.has_flag(InterfaceFlags::IFF_LOOPBACK),
+        "multicast" => |iface| iface.has_flag(InterfaceFlags::IFF_MULTICAST),
+        "point-to-point" => |iface| iface.has_flag(InterfaceFlags::IFF_POINTOPOINT),
         "forwardable" => Interface::is_forwardable,
-        "global unicast" => |own| {
-            let address = own.address;
+        "global unicast" => |iface| {
+            let address = iface.address;
             !(address.is_loopback() || address.is_multicast() || address.is_unspecified())
         },
         _ => return Err(format!("flag {name:?} is not supported")),
     })
 }
 
-fn expression(pattern: &str) -> Result<Pattern, String> {
+fn compile_regex(pattern: &str) -> Result<Pattern, String> {
     Pattern::new(pattern).map_err(|_| format!("{pattern:?} is not a regular expression"))
 }
 
 /// Sorts by several keys, most significant first. A leading `-` reverses a key.
-fn sort(found: &mut [Interface], keys: &str) -> Result<(), String> {
+fn sort(selection: &mut [Interface], keys: &str) -> Result<(), String> {
     type Compare = fn(&Interface, &Interface) -> Ordering;
     let mut order: Vec<(bool, Compare)> = Vec::new();
     for key in keys.split(',').map(str::trim) {
-        let down = key.starts_with('-');
+        let descending = key.starts_with('-');
         let name = key.trim_start_matches(['+', '-']).to_ascii_lowercase();
         let compare: Compare = match name.as_str() {
             "address" => |left, right| left.address.cmp(&right.address),
@@ -339,10 +353,10 @@ fn sort(found: &mut [Interface], keys: &str) -> Result<(), String> {
             "size" => Interface::compare_size,
             _ => return Err(format!("sort key {key:?} is not supported")),
         };
-        order.push((down, compare));
+        order.push((descending, compare));
     }
-    found.sort_by(|left, right| {
-        let parts = order.iter().map(|(down, compare)| match down {
+    selection.sort_by(|left, right| {
+        let parts = order.iter().map(|(descending, compare)| match descending {
             false => compare(left, right),
             true => compare(right, left),
         });

@@ -14,7 +14,7 @@ fn interface(name: &str, address: &str, prefix: u8) -> Interface {
         address: address.parse().unwrap(),
         prefix,
         flags,
-        default: name == "eth0",
+        has_default_route: name == "eth0",
     }
 }
 
@@ -36,12 +36,12 @@ fn machine() -> Vec<Interface> {
     ]
 }
 
-fn chosen(template: &str) -> Result<String, String> {
+fn expand_on_test_machine(template: &str) -> Result<String, String> {
     expand(template, &machine())
 }
 
 #[test]
-fn templates_in_common_use_choose_an_address() {
+fn common_templates_select_an_address() {
     for (template, address) in [
         ("{{ GetInterfaceIP \"eth1\" }}", "10.1.2.3"),
         ("{{GetInterfaceIP `eth0`}}", "8.8.4.4"),
@@ -93,12 +93,16 @@ fn templates_in_common_use_choose_an_address() {
             "::1",
         ),
     ] {
-        assert_eq!(chosen(template).as_deref(), Ok(address), "{template}");
+        assert_eq!(
+            expand_on_test_machine(template).as_deref(),
+            Ok(address),
+            "{template}"
+        );
     }
 }
 
 /// Invalid templates, each with part of its error message.
-const REFUSED: &[(&str, &str)] = &[
+const INVALID_TEMPLATES: &[(&str, &str)] = &[
     ("{{ GetNothing }}", "GetNothing is not supported here"),
     (
         "{{ GetInterfaceIP }}",
@@ -166,26 +170,30 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn what_is_not_supported_is_named() {
-    for (template, part) in REFUSED {
-        let reason = chosen(template).unwrap_err();
+fn errors_name_the_unsupported_construct() {
+    for (template, part) in INVALID_TEMPLATES {
+        let reason = expand_on_test_machine(template).unwrap_err();
         assert!(
             reason.contains(part) && reason.starts_with("address template \""),
             "{template}: {reason}"
         );
     }
-    let long = format!("{{{{ {} }}}}", "x".repeat(OCTETS_MAX));
-    assert!(chosen(&long).unwrap_err().contains("at most 4096"));
+    let long = format!("{{{{ {} }}}}", "x".repeat(MAX_TEMPLATE_BYTES));
+    assert!(
+        expand_on_test_machine(&long)
+            .unwrap_err()
+            .contains("at most 4096")
+    );
 }
 
 proptest! {
     #[test]
-    fn any_text_is_expanded_or_refused(text in "(?s).{0,60}") {
-        drop(chosen(&format!("{{{{ {text} }}}}")));
+    fn arbitrary_template_does_not_panic(text in "(?s).{0,60}") {
+        drop(expand_on_test_machine(&format!("{{{{ {text} }}}}")));
     }
 
     #[test]
-    fn pieces_of_templates_are_expanded_or_refused(
+    fn arbitrary_token_sequence_does_not_panic(
         pieces in proptest::collection::vec(
             proptest::sample::select(&[
                 "GetAllInterfaces", "GetPrivateIP", "GetInterfaceIP", "|", "include", "exclude",
@@ -195,6 +203,6 @@ proptest! {
             0..12,
         )
     ) {
-        drop(chosen(&format!("{{{{ {} }}}}", pieces.join(" "))));
+        drop(expand_on_test_machine(&format!("{{{{ {} }}}}", pieces.join(" "))));
     }
 }

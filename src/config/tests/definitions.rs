@@ -1,18 +1,18 @@
 //! Tests of service and check definitions in files.
 
-use herald_local::{CHECK_FIELDS, Mechanism};
+use herald_local::{CHECK_FIELDS, CheckKind};
 use herald_types::Status;
 
 use super::*;
 
 /// Loads the definitions of one file.
-fn defined(text: &str) -> herald_local::FileDefinitions {
+fn load_definitions(text: &str) -> herald_local::FileDefinitions {
     read(text).unwrap().definitions
 }
 
 #[test]
-fn the_service_file_of_a_tutorial_is_taken_as_written() {
-    let definitions = defined(
+fn tutorial_service_file_is_accepted() {
+    let definitions = load_definitions(
         r#"{"services": [{
             "id": "hello1", "name": "hello", "tags": ["primary"], "address": "localhost",
             "port": 5050,
@@ -32,7 +32,7 @@ fn the_service_file_of_a_tutorial_is_taken_as_written() {
     let [check] = &placed.definition.checks[..] else {
         panic!("{placed:?}");
     };
-    let Mechanism::Http(schedule, http) = &check.mechanism else {
+    let CheckKind::Http(schedule, http) = &check.mechanism else {
         panic!("{check:?}");
     };
     assert_eq!(schedule.interval, Duration::from_secs(10));
@@ -43,7 +43,7 @@ fn the_service_file_of_a_tutorial_is_taken_as_written() {
 }
 
 #[test]
-fn every_field_of_a_check_is_taken_with_and_without_underscores() {
+fn every_check_field_is_accepted_with_and_without_underscores() {
     for spell in [
         |name: &str| name.to_owned(),
         |name: &str| name.replace('_', "").to_uppercase(),
@@ -53,11 +53,11 @@ fn every_field_of_a_check_is_taken_with_and_without_underscores() {
         let fields = fields.filter(|(name, _)| *name != "script_args");
         let fields = fields.map(|(name, value)| format!("\"{}\":{value}", spell(name)));
         let fields = fields.collect::<Vec<_>>().join(",");
-        let definitions = defined(&format!(
+        let definitions = load_definitions(&format!(
             r#"{{"service":{{"name":"web","check":{{{fields}}}}},"check":{{"id":"c",{fields}}}}}"#
         ));
         let own = &definitions.services[0].definition.checks[0];
-        let Mechanism::Http(_, http) = &own.mechanism else {
+        let CheckKind::Http(_, http) = &own.mechanism else {
             panic!("{own:?}");
         };
         assert!(http.disable_redirects && http.tls_skip_verify);
@@ -67,10 +67,10 @@ fn every_field_of_a_check_is_taken_with_and_without_underscores() {
 }
 
 #[test]
-fn a_service_with_named_ports_has_the_default_one() {
+fn named_ports_select_the_default_port() {
     let port = |fields: &str| {
         let text = format!(r#"{{"service":{{"name":"web",{fields}}}}}"#);
-        defined(&text).services[0].definition.service.port
+        load_definitions(&text).services[0].definition.service.port
     };
     let ports = r#""ports":[{"name":"a","port":81},{"name":"b","port":82,"default":true}]"#;
     assert_eq!(port(ports), 82);
@@ -79,7 +79,7 @@ fn a_service_with_named_ports_has_the_default_one() {
 }
 
 #[test]
-fn what_is_no_address_is_refused_with_its_place() {
+fn invalid_address_is_rejected_with_location() {
     for address in ["http://localhost", "10.0.0.9:8080", "${HOST_IP}"] {
         for fields in [
             format!(r#""address":"{address}""#),
@@ -97,7 +97,7 @@ fn what_is_no_address_is_refused_with_its_place() {
 
 #[test]
 fn every_key_of_a_service_reaches_its_definition() {
-    let definitions = defined(
+    let definitions = load_definitions(
         r#"{"service": {
             "id": "w1", "name": "web", "tags": ["a", "b"], "address": "10.0.0.1", "port": 80,
             "meta": {"Rack": "7"}, "weights": {"passing": 5, "warning": 2},
@@ -118,12 +118,12 @@ fn every_key_of_a_service_reaches_its_definition() {
     assert_eq!(service.tagged_addresses.as_ref().unwrap()["wan"].port, 8080);
     // `checks` is numbered before `check`, as over HTTP.
     let checks = &definitions.services[0].definition.checks;
-    assert!(matches!(checks[0].mechanism, Mechanism::Tcp { .. }));
-    assert!(matches!(checks[1].mechanism, Mechanism::Ttl(_)));
+    assert!(matches!(checks[0].mechanism, CheckKind::Tcp { .. }));
+    assert!(matches!(checks[1].mechanism, CheckKind::Ttl(_)));
 }
 
 #[test]
-fn a_weight_that_a_file_does_not_give_is_1() {
+fn missing_weight_defaults_to_1() {
     for (weights, wanted) in [
         (r#"{"passing": 5}"#, (5, 1)),
         (r#"{"warning": 5}"#, (1, 5)),
@@ -131,14 +131,17 @@ fn a_weight_that_a_file_does_not_give_is_1() {
         (r#"{"passing": 5, "warning": 0}"#, (5, 0)),
     ] {
         let text = format!(r#"{{"service": {{"name": "web", "weights": {weights}}}}}"#);
-        let weights = defined(&text).services[0].definition.service.weights;
+        let weights = load_definitions(&text).services[0]
+            .definition
+            .service
+            .weights;
         assert_eq!((weights.passing, weights.warning), wanted, "{text}");
     }
 }
 
 #[test]
 fn every_key_of_a_check_reaches_its_definition() {
-    let definitions = defined(
+    let definitions = load_definitions(
         r#"{"check": {
             "check_id": "c", "name": "n", "notes": "text", "http": "https://h/", "method": "put",
             "header": {"X-Probe": ["1", "2"]}, "body": "b", "tls_skip_verify": true,
@@ -171,12 +174,12 @@ fn every_key_of_a_check_reaches_its_definition() {
         ),
         (1, 2, 3)
     );
-    assert_eq!(check.output_octets_max, Some(100));
+    assert_eq!(check.max_output_bytes, Some(100));
     assert_eq!(
         check.deregister_critical_service_after,
         Some(Duration::from_secs(600))
     );
-    let Mechanism::Http(_, http) = &check.mechanism else {
+    let CheckKind::Http(_, http) = &check.mechanism else {
         panic!("{check:?}");
     };
     assert!(http.tls_skip_verify && http.disable_redirects);
@@ -195,7 +198,7 @@ fn every_key_of_a_check_reaches_its_definition() {
         .checks
         .iter()
         .filter_map(|placed| match placed.definition.mechanism {
-            Mechanism::H2Ping { tls, .. } => Some(tls),
+            CheckKind::H2Ping { tls, .. } => Some(tls),
             _ => None,
         })
         .collect();
@@ -203,20 +206,20 @@ fn every_key_of_a_check_reaches_its_definition() {
 }
 
 #[test]
-fn keys_are_known_as_people_write_them() {
-    let definitions = defined(
+fn definition_keys_accept_camel_case() {
+    let definitions = load_definitions(
         r#"{"Service": {"Name": "web", "EnableTagOverride": true, "Check": {
             "checkID": "c", "TTL": "1s", "DeregisterCriticalServiceAfter": "1m"}}}"#,
     );
     let web = &definitions.services[0].definition;
     assert!(web.service.enable_tag_override);
     assert_eq!(web.checks[0].id.as_ref().unwrap().as_str(), "c");
-    assert!(complaint(r#"{"Data_Dir": "/d", "datadir": "/e"}"#).contains("key datadir"));
+    assert!(load_error(r#"{"Data_Dir": "/d", "datadir": "/e"}"#).contains("key datadir"));
 }
 
 #[test]
-fn services_of_all_files_add_up() {
-    let directory = Directory::new();
+fn services_accumulate_across_files() {
+    let directory = TempDirectory::new();
     directory.write(
         "a.json",
         r#"{"service": {"name": "one"}, "services": [{"name": "two"}]}"#,
@@ -232,7 +235,7 @@ fn services_of_all_files_add_up() {
         .services
         .iter()
         .map(|placed| {
-            let (_, file) = placed.place.rsplit_once('/').unwrap();
+            let (_, file) = placed.location.rsplit_once('/').unwrap();
             format!("{} {file}", placed.definition.service.name)
         })
         .collect();
@@ -251,14 +254,14 @@ fn services_of_all_files_add_up() {
 }
 
 #[test]
-fn a_check_without_a_name_takes_its_id_and_needs_one_of_them() {
-    let definitions = defined(r#"{"check": {"id": "c", "ttl": "1s"}}"#);
+fn check_name_defaults_to_id_and_one_is_required() {
+    let definitions = load_definitions(r#"{"check": {"id": "c", "ttl": "1s"}}"#);
     assert_eq!(&*definitions.checks[0].definition.name, "c");
-    assert!(complaint(r#"{"check": {"ttl": "1s"}}"#).contains("check: Missing check name"));
+    assert!(load_error(r#"{"check": {"ttl": "1s"}}"#).contains("check: Missing check name"));
 }
 
 #[test]
-fn the_rules_of_registration_hold_with_file_line_and_key() {
+fn registration_errors_have_file_line_and_key() {
     for (text, message) in [
         (
             "{\"service\":\n{\"port\": 1}}",
@@ -303,12 +306,12 @@ fn the_rules_of_registration_hold_with_file_line_and_key() {
             "c.json:1: service: expected a list, found string \"web\"",
         ),
     ] {
-        assert_eq!(complaint(text), message);
+        assert_eq!(load_error(text), message);
     }
 }
 
 #[test]
-fn an_http_check_without_a_scheme_is_taken_with_a_warning_of_what_was_meant() {
+fn http_check_without_scheme_warns_with_suggestion() {
     let check = r#"{"name": "c", "interval": "1s", "http": "localhost:80/health"}"#;
     for text in [
         format!("{{\n\"check\": {check}}}"),
@@ -329,28 +332,28 @@ fn an_http_check_without_a_scheme_is_taken_with_a_warning_of_what_was_meant() {
 }
 
 #[test]
-fn lists_are_as_long_as_over_http() {
+fn tag_limit_matches_http_api() {
     let tags = |count: usize| {
         let tags = vec!["a"; count];
         serde_json::json!({"service": {"name": "web", "tags": tags}}).to_string()
     };
-    assert_eq!(defined(&tags(1_024)).services.len(), 1);
+    assert_eq!(load_definitions(&tags(1_024)).services.len(), 1);
     assert_eq!(
-        complaint(&tags(1_025)),
+        load_error(&tags(1_025)),
         "c.json:1: service: 1025 tags, at most 1024 are allowed"
     );
 }
 
 #[test]
-fn so_many_mistakes_are_told_and_no_more() {
+fn at_most_100_errors_are_reported() {
     let services = vec![serde_json::json!({"name": "a", "bogus": 1}); 500];
     let text = serde_json::json!({"services": services}).to_string();
-    assert_eq!(complaint(&text).lines().count(), 100);
+    assert_eq!(load_error(&text).lines().count(), 100);
 }
 
 #[test]
-fn every_mistake_is_told_at_once() {
-    let complaints = complaint(
+fn all_errors_are_reported_together() {
+    let complaints = load_error(
         "{\"primary_gateways\": [\"192.0.2.1\"],\n\"serevr\": true,\n\"ui\": 1,\n\"services\": [\n\
          {\"name\": 1, \"port\": 1},\n{\"name\": \"b\", \"prt\": 2, \"tags\": \"x\"}]}",
     );
@@ -368,8 +371,8 @@ fn every_mistake_is_told_at_once() {
 }
 
 #[test]
-fn only_what_a_restart_changes_is_said_to_need_one() {
-    let written = |text: &str| read(text).unwrap().written;
+fn only_non_reloadable_changes_need_restart() {
+    let written = |text: &str| read(text).unwrap().restart_keys;
     let before = written(r#"{"datacenter": "one", "ports": {"dns": 1}, "log_level": "info"}"#);
     let after = written(
         r#"{"Datacenter": "two", "ports": {"http": 2, "dns": 1}, "log_level": "warn",
@@ -384,7 +387,7 @@ fn only_what_a_restart_changes_is_said_to_need_one() {
 }
 
 #[test]
-fn fields_without_effect_and_second_spellings_are_validated_too() {
+fn ignored_fields_and_aliases_are_validated() {
     for (fields, part) in [
         (r#""check": {"service_id": "x"}"#, "TTL must be > 0"),
         (r#""token": 1"#, "token: expected a string"),
@@ -399,7 +402,7 @@ fn fields_without_effect_and_second_spellings_are_validated_too() {
         ),
         (r#""check": {"chek_id": "a"}"#, "did you mean check_id?"),
     ] {
-        let text = complaint(&format!(r#"{{"service": {{"name": "web", {fields}}}}}"#));
+        let text = load_error(&format!(r#"{{"service": {{"name": "web", {fields}}}}}"#));
         assert!(text.contains(part), "{text}");
     }
     assert!(read(r#"{"check_allowed_networks": ["010.0.0.0/8"]}"#).is_err());

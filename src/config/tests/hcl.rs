@@ -13,12 +13,12 @@ fn read_hcl(text: &str) -> Result<serde_json::Value, String> {
 }
 
 /// Asserts that `text` is rejected with the error `expected`.
-fn refuses(text: &str, complaint: &str) {
-    assert_eq!(read_hcl(text).unwrap_err(), complaint, "{text}");
+fn assert_rejected(text: &str, expected: &str) {
+    assert_eq!(read_hcl(text).unwrap_err(), expected, "{text}");
 }
 
 #[test]
-fn a_configuration_as_people_write_it() {
+fn parses_typical_configuration() {
     let text = r#"
         # A client of dc1.
         datacenter = "dc1"
@@ -54,7 +54,7 @@ fn a_configuration_as_people_write_it() {
 }
 
 #[test]
-fn services_in_blocks_add_up_and_a_label_is_a_name() {
+fn service_blocks_accumulate_and_label_is_name() {
     let text = r#"
         service {
           name = "web"
@@ -78,7 +78,7 @@ fn services_in_blocks_add_up_and_a_label_is_a_name() {
         "check": {"name": "memory", "ttl": "30s"},
     });
     assert_eq!(read_hcl(text).unwrap(), wanted);
-    refuses(
+    assert_rejected(
         "service \"web\" {\nname = \"db\" }",
         "c.hcl:2: service.name: differs from the block's label \"web\", give only one of them",
     );
@@ -100,7 +100,7 @@ fn other_blocks_merge_and_their_labels_are_keys() {
 }
 
 #[test]
-fn strings_have_escapes_and_keep_what_is_interpolated() {
+fn strings_support_escapes_and_preserve_interpolation() {
     for (text, value) in [
         (r#""a\tb\\\"\n""#, "a\tb\\\"\n"),
         (r#""\x41\101\u00e9\U0001F600""#, "AAé😀"),
@@ -146,7 +146,7 @@ fn heredocs_keep_their_lines() {
 }
 
 #[test]
-fn numbers_are_whole_or_not() {
+fn parses_integers_and_floats() {
     for (text, value) in [
         ("0", json!(0)),
         ("-7", json!(-7)),
@@ -168,7 +168,7 @@ fn numbers_are_whole_or_not() {
         "18446744073709551616",
         "1e999",
     ] {
-        refuses(
+        assert_rejected(
             &format!("a = {text}"),
             &format!("c.hcl:1: a: \"{text}\" is not a number that fits 64 bits"),
         );
@@ -176,11 +176,11 @@ fn numbers_are_whole_or_not() {
 }
 
 #[test]
-fn the_last_of_repeated_values_counts_and_lists_add_up() {
+fn repeated_scalars_override_and_lists_concatenate() {
     let text = "a = 1\nb = [1]\na = 3\nb = [2]\nc { d = 1 }\nc { d = 2 }";
     let node = parse("c.hcl", text).unwrap();
     assert_eq!(node.to_json(), json!({"a": 3, "b": [1, 2], "c": {"d": 2}}));
-    let warnings = node.repetitions().into_iter();
+    let warnings = node.duplicate_key_warnings().into_iter();
     let warnings: Vec<_> = warnings.map(|warning| warning.to_string()).collect();
     assert_eq!(
         warnings,
@@ -192,7 +192,7 @@ fn the_last_of_repeated_values_counts_and_lists_add_up() {
 }
 
 #[test]
-fn a_comment_that_begins_with_a_slash_ends_at_its_own_mark() {
+fn slash_star_slash_only_opens_a_comment() {
     for text in [
         "a = 1 /*/ service { name = \"b\" } /*/",
         "a = 1 /*/ service { name = \"b\" } */",
@@ -203,15 +203,15 @@ fn a_comment_that_begins_with_a_slash_ends_at_its_own_mark() {
 }
 
 #[test]
-fn a_text_that_begins_with_a_brace_is_json() {
+fn input_starting_with_brace_is_json() {
     assert_eq!(read_hcl(" \n{\"a\": [1]}").unwrap(), json!({"a": [1]}));
     assert!(read_hcl("{a = 1}").unwrap_err().contains("not valid JSON"));
     assert_eq!(read_hcl("").unwrap(), json!({}));
 }
 
 #[test]
-fn mistakes_are_named_with_their_line() {
-    for (text, complaint) in [
+fn syntax_errors_have_line_numbers() {
+    for (text, expected) in [
         (
             "a = 1\nb",
             "c.hcl:2: expected = or { after \"b\", found the end",
@@ -249,29 +249,29 @@ fn mistakes_are_named_with_their_line() {
         ("\n/*/", "c.hcl:2: the comment /* does not end"),
         ("a = ~", "c.hcl:1: a: '~' does not belong here"),
     ] {
-        refuses(text, complaint);
+        assert_rejected(text, expected);
     }
 }
 
 #[test]
-fn depth_is_bounded_however_it_is_made() {
+fn nesting_depth_is_limited() {
     let labels = format!("a {} {{}}", "\"b\" ".repeat(100_000));
     for text in [
         "a {".repeat(100_000),
         format!("a = {}", "[".repeat(100_000)),
         labels,
     ] {
-        let complaint = read_hcl(&text).unwrap_err();
+        let expected = read_hcl(&text).unwrap_err();
         assert!(
-            complaint.ends_with("nested deeper than 32 levels"),
-            "{complaint:.200}"
+            expected.ends_with("nested deeper than 32 levels"),
+            "{expected:.200}"
         );
     }
 }
 
 #[test]
-fn hcl_files_are_configuration_like_json_files() {
-    let directory = Directory::new();
+fn hcl_and_json_files_are_merged() {
+    let directory = TempDirectory::new();
     directory.write(
         "a.json",
         r#"{"service": {"name": "one"}, "datacenter": "a"}"#,
@@ -289,16 +289,16 @@ fn hcl_files_are_configuration_like_json_files() {
         .collect();
     assert_eq!(names, ["one", "two"]);
     let bad = directory.write("d.hcl", "service {\n name = \"two\"\n prot = 1\n}");
-    let complaint = load(&[&bad], Vec::new()).unwrap_err().to_string();
+    let expected = load(&[&bad], Vec::new()).unwrap_err().to_string();
     assert!(
-        complaint.ends_with("d.hcl:3: invalid config key service.prot, did you mean port?"),
-        "{complaint}"
+        expected.ends_with("d.hcl:3: invalid config key service.prot, did you mean port?"),
+        "{expected}"
     );
 }
 
 #[test]
-fn the_format_may_be_given_for_all_files() {
-    let directory = Directory::new();
+fn config_format_applies_to_all_files() {
+    let directory = TempDirectory::new();
     directory.write("c.conf", "datacenter = \"c\"");
     let flags = |format| Flags {
         development: true,
@@ -314,7 +314,7 @@ fn the_format_may_be_given_for_all_files() {
 
 #[test]
 fn fragments_win_over_files_and_flags() {
-    let directory = Directory::new();
+    let directory = TempDirectory::new();
     let file = directory.write(
         "a.json",
         r#"{"datacenter": "a", "ports": {"dns": 1, "http": 2}}"#,
@@ -349,7 +349,7 @@ mod arbitrary {
     use super::*;
 
     /// Writes JSON as HCL.
-    fn written(value: &serde_json::Value, text: &mut String, tight: bool) {
+    fn write_hcl(value: &serde_json::Value, text: &mut String, tight: bool) {
         let separator = if tight { ", " } else { "\n" };
         match value {
             serde_json::Value::Object(members) => {
@@ -358,7 +358,7 @@ mod arbitrary {
                 for (key, value) in members {
                     text.push_str(&json!(key).to_string());
                     text.push_str(" = ");
-                    written(value, text, tight);
+                    write_hcl(value, text, tight);
                     text.push_str(separator);
                 }
                 text.push('}');
@@ -366,7 +366,7 @@ mod arbitrary {
             serde_json::Value::Array(items) => {
                 text.push('[');
                 for item in items {
-                    written(item, text, tight);
+                    write_hcl(item, text, tight);
                     text.push(',');
                 }
                 text.push(']');
@@ -416,14 +416,14 @@ mod arbitrary {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused_with_its_place(text in "(?s).{0,200}") {
+        fn arbitrary_text_parses_or_fails_with_location(text in "(?s).{0,200}") {
             if let Err(problem) = parse("x", &text) {
                 prop_assert!(problem.to_string().starts_with("x:"), "{problem}");
             }
         }
 
         #[test]
-        fn pieces_of_the_language_are_read_or_refused(
+        fn arbitrary_tokens_parse_or_fail_with_location(
             pieces in proptest::collection::vec(
                 proptest::sample::select(&[
                     "a", "service", "\"b\"", "=", "{", "}", "[", "]", ",", "\n", "1", "-", "true",
@@ -439,9 +439,9 @@ mod arbitrary {
         }
 
         #[test]
-        fn what_is_written_is_read_back(value in value(), tight in any::<bool>()) {
+        fn written_hcl_round_trips(value in value(), tight in any::<bool>()) {
             let mut text = "top = ".to_owned();
-            written(&value, &mut text, tight);
+            write_hcl(&value, &mut text, tight);
             prop_assert_eq!(read_hcl(&text), Ok(json!({"top": unwrapped(value)})), "{}", text);
         }
     }

@@ -23,7 +23,7 @@ fn a_server_is_in_both_pools_and_a_client_agent_in_one() {
 }
 
 #[test]
-fn every_key_of_membership_reaches_its_pool() {
+fn every_gossip_setting_reaches_its_pool() {
     let config = read(&format!(
         r#"{{
         "advertise_addr": "10.0.0.1", "advertise_addr_wan": "192.0.2.1", "bind_addr": "10.0.0.1",
@@ -47,7 +47,7 @@ fn every_key_of_membership_reaches_its_pool() {
     assert_eq!(lan.advertise.to_string(), "10.0.0.1:0");
     assert_eq!(wan.bind.to_string(), "[fd00::3]:9302");
     assert_eq!(wan.advertise.to_string(), "192.0.2.1:9302");
-    assert_eq!(gossip.encrypt.unwrap().octets(), b"0123456789abcdef");
+    assert_eq!(gossip.encrypt.unwrap().as_bytes(), b"0123456789abcdef");
     assert!(!gossip.verify_incoming && !gossip.verify_outgoing && gossip.rejoin_after_leave);
     let shown = |networks: &[herald_types::Network]| {
         let networks = networks.iter();
@@ -74,18 +74,18 @@ fn every_key_of_membership_reaches_its_pool() {
     assert_eq!(path(&lan.snapshot), "/nowhere/data/serf/local.snapshot");
     assert_eq!(path(&wan.keyring_file), "/nowhere/data/serf/remote.keyring");
     assert_eq!(path(&wan.snapshot), "/nowhere/data/serf/remote.snapshot");
-    let expected = |start: &[&str], retry: &[&str], seconds, attempts_max| Join {
+    let expected = |start: &[&str], retry: &[&str], seconds, max_attempts| Join {
         start: start.iter().map(|target| (*target).to_owned()).collect(),
         retry: retry.iter().map(|target| (*target).to_owned()).collect(),
         interval: Duration::from_secs(seconds),
-        attempts_max,
+        max_attempts,
     };
     assert_eq!(lan.join, expected(&["a:1"], &["[::1]:2", "10.0.0.9"], 5, 7));
     assert_eq!(wan.join, expected(&["b"], &["c"], 6, 8));
 }
 
 #[test]
-fn pools_are_timed_as_the_reference_times_them() {
+fn gossip_timing_defaults_match_consul() {
     let milliseconds = Duration::from_millis;
     let development = load(&[], Vec::new()).unwrap().gossip;
     for swim in [development.lan.swim, development.wan.unwrap().swim] {
@@ -104,27 +104,30 @@ fn pools_are_timed_as_the_reference_times_them() {
         ..Flags::default()
     });
     let gossip = config.unwrap().gossip;
-    assert_eq!(gossip.lan.swim, herald_gossip::swim::Config::lan());
-    assert_eq!(gossip.wan.unwrap().swim, herald_gossip::swim::Config::wan());
+    assert_eq!(gossip.lan.swim, herald_gossip::swim::SwimConfig::lan());
+    assert_eq!(
+        gossip.wan.unwrap().swim,
+        herald_gossip::swim::SwimConfig::wan()
+    );
     let join = gossip.lan.join;
     assert_eq!(
-        (join.interval, join.attempts_max),
+        (join.interval, join.max_attempts),
         (milliseconds(30_000), 0)
     );
 }
 
 /// Asserts that each invalid setting in a file produces its error message.
 #[track_caller]
-fn name_each(mistakes: &[(&str, &str)]) {
-    for (keys, expected) in mistakes {
+fn assert_errors(cases: &[(&str, &str)]) {
+    for (keys, expected) in cases {
         let text = format!("{{\n{keys}}}");
-        assert_eq!(complaint(&text), format!("c.json:2: {expected}"));
+        assert_eq!(load_error(&text), format!("c.json:2: {expected}"));
     }
 }
 
 #[test]
-fn keys_and_targets_that_are_none_are_named_with_their_place() {
-    name_each(&[
+fn invalid_keys_and_join_addresses_are_rejected_with_location() {
+    assert_errors(&[
         (
             r#""encrypt": "c2hvcnQ=""#,
             "encrypt: key has 5 octets, it must have 16, 24 or 32",
@@ -157,8 +160,8 @@ fn keys_and_targets_that_are_none_are_named_with_their_place() {
 }
 
 #[test]
-fn values_of_membership_that_are_out_of_range_are_named_with_their_place() {
-    name_each(&[
+fn out_of_range_gossip_settings_are_rejected_with_location() {
+    assert_errors(&[
         (
             r#""retry_interval": "99ms""#,
             "retry_interval: duration of 99ms, it must be at least 100ms",
@@ -195,7 +198,7 @@ fn values_of_membership_that_are_out_of_range_are_named_with_their_place() {
         ),
         (r#""segment": "a""#, "segment: is not supported yet"),
     ]);
-    let nowhere = complaint(r#"{"advertise_addr_wan": "::"}"#);
+    let nowhere = load_error(r#"{"advertise_addr_wan": "::"}"#);
     assert_eq!(
         nowhere,
         "advertise_addr_wan :: is a wildcard address: specify a single address"
@@ -203,8 +206,8 @@ fn values_of_membership_that_are_out_of_range_are_named_with_their_place() {
 }
 
 #[test]
-fn flags_add_to_the_lists_of_files() {
-    let directory = Directory::new();
+fn list_flags_append_to_file_lists() {
+    let directory = TempDirectory::new();
     let file = directory.write("c.json", r#"{"retry_join": ["a"], "retry_max": 3}"#);
     let item = |target: &str| {
         let value = SettingValue::Item(target.to_owned());
@@ -212,7 +215,7 @@ fn flags_add_to_the_lists_of_files() {
     };
     let config = load(&[&file], vec![item("b"), item("c:1")]).unwrap();
     assert_eq!(config.gossip.lan.join.retry, ["a", "b", "c:1"]);
-    assert_eq!(config.gossip.lan.join.attempts_max, 3);
+    assert_eq!(config.gossip.lan.join.max_attempts, 3);
     let error = load(&[&file], vec![item("b"), item("provider=x")]).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -222,8 +225,8 @@ fn flags_add_to_the_lists_of_files() {
 }
 
 #[test]
-fn the_id_of_a_node_is_the_one_that_its_directory_keeps() {
-    let directory = Directory::new();
+fn node_id_is_loaded_from_data_dir() {
+    let directory = TempDirectory::new();
     let text = format!(r#"{{"data_dir": "{}"}}"#, directory.0.display());
     let id = |text: &str| read(text).map(|config| config.identity.node_id.to_string());
     // Nothing is written before an agent starts.
@@ -241,27 +244,27 @@ fn the_id_of_a_node_is_the_one_that_its_directory_keeps() {
 }
 
 #[test]
-fn the_id_of_a_node_is_kept_for_the_next_start() {
-    let directory = Directory::new();
+fn node_id_persists_across_restarts() {
+    let directory = TempDirectory::new();
     let data = directory.0.join("a/b");
     let text = format!(r#"{{"data_dir": "{}"}}"#, data.display());
     let first = read(&text).unwrap().identity;
-    first.keep_node_id().unwrap();
+    first.persist_node_id().unwrap();
     assert_eq!(read(&text).unwrap().identity.node_id, first.node_id);
     // An explicit ID replaces the saved one.
     let mut second = read(&text).unwrap().identity;
     second.node_id = NodeId::random();
-    second.keep_node_id().unwrap();
+    second.persist_node_id().unwrap();
     assert_eq!(read(&text).unwrap().identity.node_id, second.node_id);
     second.data_dir = Some(directory.write("c.json", ""));
-    let error = second.keep_node_id().unwrap_err().to_string();
+    let error = second.persist_node_id().unwrap_err().to_string();
     assert!(error.starts_with("cannot save the node id in "), "{error}");
     second.data_dir = None;
-    second.keep_node_id().unwrap();
+    second.persist_node_id().unwrap();
 }
 
 #[test]
-fn a_key_is_not_shown() {
+fn debug_output_hides_gossip_key() {
     let config = read(&format!(r#"{{"encrypt": "{KEY}"}}"#)).unwrap();
     let shown = format!("{config:?}");
     assert!(

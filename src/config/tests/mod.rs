@@ -13,9 +13,9 @@ use herald_types::NodeId;
 use super::*;
 
 /// A temporary directory that is removed on drop.
-struct Directory(PathBuf);
+struct TempDirectory(PathBuf);
 
-impl Directory {
+impl TempDirectory {
     fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -32,7 +32,7 @@ impl Directory {
     }
 }
 
-impl Drop for Directory {
+impl Drop for TempDirectory {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.0));
     }
@@ -49,7 +49,7 @@ fn load(files: &[&Path], settings: Vec<Setting>) -> Result<Config, ConfigError> 
 
 /// Loads one file in development mode.
 fn read(text: &str) -> Result<Config, String> {
-    let directory = Directory::new();
+    let directory = TempDirectory::new();
     let file = directory.write("c.json", text);
     load(&[&file], Vec::new()).map_err(|error| {
         // The directory's name differs from run to run.
@@ -59,7 +59,7 @@ fn read(text: &str) -> Result<Config, String> {
     })
 }
 
-fn complaint(text: &str) -> String {
+fn load_error(text: &str) -> String {
     read(text).unwrap_err()
 }
 
@@ -68,7 +68,7 @@ fn flag(flag: &'static str, key: &'static str, value: SettingValue) -> Setting {
 }
 
 #[test]
-fn development_mode_is_one_server_on_the_loopback_address() {
+fn dev_mode_is_one_server_on_loopback() {
     let config = load(&[], Vec::new()).unwrap();
     assert!(config.identity.development && config.identity.server && config.http.ui);
     assert_eq!(config.identity.datacenter.as_str(), "dc1");
@@ -84,7 +84,7 @@ fn development_mode_is_one_server_on_the_loopback_address() {
 }
 
 #[test]
-fn outside_development_mode_a_data_directory_is_needed() {
+fn data_dir_is_required_outside_dev_mode() {
     let error = Config::load(&Flags::default()).unwrap_err();
     assert_eq!(error.to_string(), "data_dir cannot be empty");
     let bind = flag("bind", "bind_addr", SettingValue::Text("127.0.0.1".into()));
@@ -100,7 +100,7 @@ fn outside_development_mode_a_data_directory_is_needed() {
 }
 
 #[test]
-fn every_key_reaches_its_part() {
+fn every_setting_reaches_its_component() {
     let config = read(
         r#"{
         "addresses": {"dns": "127.0.0.2 ::1", "http": "127.0.0.3"},
@@ -143,9 +143,9 @@ fn every_key_reaches_its_part() {
     assert!(config.log.json && config.log.level == Level::Warn);
     assert_eq!(config.pid_file.as_deref(), Some(Path::new("/p")));
     assert_eq!(config.zones_dir.as_deref(), Some(Path::new("/z")));
-    assert_eq!(config.api.wait_default, Duration::from_secs(30));
-    assert_eq!(config.api.wait_max, Duration::from_secs(60));
-    assert_eq!(config.local.limits.output_octets_max, 512);
+    assert_eq!(config.api.default_query_time, Duration::from_secs(30));
+    assert_eq!(config.api.max_query_time, Duration::from_secs(60));
+    assert_eq!(config.local.limits.max_output_bytes, 512);
     assert_eq!(
         config.local.limits.check_update_interval,
         Duration::from_secs(420)
@@ -156,8 +156,8 @@ fn every_key_reaches_its_part() {
         limits.check_allowed_networks,
         ["169.254.7.0/24".parse().unwrap()]
     );
-    assert_eq!(config.http.client_connections_max.loopback, 21);
-    assert_eq!(config.catalog_octets_max, 1_000_000);
+    assert_eq!(config.http.max_connections_per_client.loopback, 21);
+    assert_eq!(config.max_catalog_bytes, 1_000_000);
     let dns = config.dns.unwrap();
     assert_eq!(
         dns.addresses,
@@ -165,11 +165,11 @@ fn every_key_reaches_its_part() {
     );
     assert_eq!((dns.port, dns.workers.map(usize::from)), (8601, Some(2)));
     assert_eq!(dns.queue_deadline, Duration::from_millis(50));
-    assert_eq!(dns.tcp.connections_max, 17);
+    assert_eq!(dns.tcp.max_connections, 17);
 }
 
 #[test]
-fn answers_follow_dns_config() {
+fn dns_config_reaches_dns_options() {
     let answers = read(
         r#"{"domain": "Example.", "alt_domain": "alt", "dns_config": {
             "a_record_limit": 9, "allow_stale": false, "disable_compression": true,
@@ -181,7 +181,7 @@ fn answers_follow_dns_config() {
         }}"#,
     )
     .unwrap()
-    .answers;
+    .dns_options;
     assert_eq!(
         (answers.domain.as_str(), answers.alt_domain.as_deref()),
         ("example", Some("alt"))
@@ -197,11 +197,11 @@ fn answers_follow_dns_config() {
     assert_eq!(answers.soa.min_ttl, Duration::from_secs(3));
     assert_eq!(answers.soa.refresh, Some(Duration::from_secs(2)));
     assert_eq!(answers.soa.retry, Some(Duration::from_secs(1)));
-    assert_eq!(answers.udp_response_max, Some(4096));
+    assert_eq!(answers.max_udp_size, Some(4096));
 }
 
 #[test]
-fn domains_that_hide_reverse_names_or_each_other_are_refused() {
+fn domains_that_shadow_arpa_or_each_other_are_rejected() {
     let below = |key: &str, domain: &str| {
         format!("{key}: domain {domain:?} is arpa or below it, where reverse names are")
     };
@@ -228,7 +228,7 @@ fn domains_that_hide_reverse_names_or_each_other_are_refused() {
             .join("\n"),
         ),
     ] {
-        assert_eq!(complaint(keys), expected);
+        assert_eq!(load_error(keys), expected);
     }
     for keys in [
         r#"{"domain": "notarpa", "alt_domain": "arpa.example"}"#,
@@ -240,23 +240,23 @@ fn domains_that_hide_reverse_names_or_each_other_are_refused() {
 }
 
 #[test]
-fn an_unknown_key_is_named_with_file_line_and_the_nearest_known_one() {
+fn unknown_key_error_has_location_and_suggestion() {
     assert_eq!(
-        complaint("{\n  \"serevr\": true\n}"),
+        load_error("{\n  \"serevr\": true\n}"),
         "c.json:2: invalid config key serevr, did you mean server?"
     );
     assert_eq!(
-        complaint("{\"dns_config\": {\n\n\"node_tll\": \"1s\"}}"),
+        load_error("{\"dns_config\": {\n\n\"node_tll\": \"1s\"}}"),
         "c.json:3: invalid config key dns_config.node_tll, did you mean node_ttl?"
     );
     assert_eq!(
-        complaint(r#"{"bogus_key": 1}"#),
+        load_error(r#"{"bogus_key": 1}"#),
         "c.json:1: invalid config key bogus_key"
     );
 }
 
 #[test]
-fn a_wrong_type_is_named_with_key_expectation_and_value() {
+fn type_error_names_key_expected_type_and_value() {
     for (text, message) in [
         (
             r#"{"dns_config": {"node_ttl": 5}}"#,
@@ -289,12 +289,12 @@ fn a_wrong_type_is_named_with_key_expectation_and_value() {
             "c.json:1: node_name: expected a node name as a string, found a list",
         ),
     ] {
-        assert_eq!(complaint(text), message);
+        assert_eq!(load_error(text), message);
     }
 }
 
 #[test]
-fn a_value_out_of_range_is_named_with_its_limit() {
+fn range_error_names_the_limit() {
     for (text, parts) in [
         (
             r#"{"ports": {"dns": 65536}}"#,
@@ -355,14 +355,14 @@ fn a_value_out_of_range_is_named_with_its_limit() {
             ["node_meta", "consul-x", "reserved"],
         ),
     ] {
-        let complaint = complaint(text);
+        let complaint = load_error(text);
         let all = parts.iter().all(|part| complaint.contains(part));
         assert!(all && complaint.starts_with("c.json:1: "), "{complaint}");
     }
 }
 
 #[test]
-fn of_a_key_that_is_given_twice_the_last_value_counts_with_a_warning() {
+fn duplicate_key_uses_last_value_and_warns() {
     let config = read(
         "{\"ui\": true,\n \"node_meta\": {\"a\": \"1\",\n \"a\": \"2\"},\n \"ui\": false,
         \"services\": [{\"name\": \"x\", \"name\": \"y\"}]}",
@@ -384,13 +384,13 @@ fn of_a_key_that_is_given_twice_the_last_value_counts_with_a_warning() {
     );
     // Consul also rejects two spellings of a key in the same object.
     assert_eq!(
-        complaint("{\"ui\": true,\n \"UI\": false}"),
+        load_error("{\"ui\": true,\n \"UI\": false}"),
         "c.json:2: UI: is given twice, first as \"ui\""
     );
 }
 
 #[test]
-fn a_list_of_one_stands_for_its_member() {
+fn single_element_list_is_unwrapped() {
     let config = read(
         r#"{"ports": [{"dns": [8601]}], "datacenter": ["dc2"], "ui": [false],
             "node_meta": [{"rack": "7"}], "dns_config": [{"soa": [{"retry": 9}]}],
@@ -402,12 +402,12 @@ fn a_list_of_one_stands_for_its_member() {
     assert_eq!(config.dns.unwrap().port, 8601);
     assert_eq!(config.identity.datacenter.as_str(), "dc2");
     assert_eq!(config.identity.meta.get("rack"), Some("7"));
-    assert_eq!(config.answers.soa.retry, Some(Duration::from_secs(9)));
+    assert_eq!(config.dns_options.soa.retry, Some(Duration::from_secs(9)));
     let service = &config.definitions.services[0].definition;
     assert_eq!(service.service.weights.passing, 3);
     assert_eq!(service.checks.len(), 1);
     // This also holds when another file is merged in.
-    let directory = Directory::new();
+    let directory = TempDirectory::new();
     directory.write("a.json", r#"{"ports": [{"dns": 1}]}"#);
     directory.write("b.json", r#"{"ports": [{"http": 2}]}"#);
     let config = load(&[&directory.0], Vec::new()).unwrap();
@@ -416,8 +416,8 @@ fn a_list_of_one_stands_for_its_member() {
 }
 
 #[test]
-fn of_lists_of_one_in_several_files_the_last_counts_for_a_single_value() {
-    let directory = Directory::new();
+fn last_single_element_list_wins_for_scalar_setting() {
+    let directory = TempDirectory::new();
     directory.write("a.json", r#"{"datacenter": ["a"], "retry_join": ["a"]}"#);
     directory.write("b.json", r#"{"datacenter": ["b"], "retry_join": ["b"]}"#);
     let config = load(&[&directory.0], Vec::new()).unwrap();
@@ -426,26 +426,26 @@ fn of_lists_of_one_in_several_files_the_last_counts_for_a_single_value() {
 }
 
 #[test]
-fn whole_numbers_may_be_written_with_a_point() {
+fn integers_may_be_written_as_floats() {
     let config = read(r#"{"ports": {"dns": 8601.0, "http": 8.5e3}}"#).unwrap();
     assert_eq!(config.dns.unwrap().port, 8601);
     assert_eq!(config.http.listen[0].port(), 8500);
     assert_eq!(
-        complaint(r#"{"ports": {"dns": 8601.5}}"#),
+        load_error(r#"{"ports": {"dns": 8601.5}}"#),
         "c.json:1: ports.dns: expected a whole number from -1 to 65535, found 8601.5"
     );
 }
 
 #[test]
-fn keys_of_features_to_come_are_refused_by_name_unless_they_ask_for_nothing() {
+fn unsupported_settings_are_rejected_unless_off() {
     assert_eq!(
-        complaint("{\n\"primary_gateways\": [\"192.0.2.1\"]}"),
+        load_error("{\n\"primary_gateways\": [\"192.0.2.1\"]}"),
         "c.json:2: primary_gateways: is not supported yet"
     );
-    assert!(complaint(r#"{"ports": {"https": 8501}}"#).contains("ports.https: is not supported"));
-    assert!(complaint(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
-    assert!(complaint(r#"{"disable_update_check": false}"#).contains("not supported yet"));
-    assert!(complaint(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
+    assert!(load_error(r#"{"ports": {"https": 8501}}"#).contains("ports.https: is not supported"));
+    assert!(load_error(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
+    assert!(load_error(r#"{"disable_update_check": false}"#).contains("not supported yet"));
+    assert!(load_error(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
     let quiet = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
         "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
         "ui_content_path": "/ui/", "discovery_max_stale": "0s", "ports": {"https": -1}, "encrypt_verify_incoming": null}"#;
@@ -453,7 +453,7 @@ fn keys_of_features_to_come_are_refused_by_name_unless_they_ask_for_nothing() {
 }
 
 #[test]
-fn what_is_switched_off_and_what_herald_does_anyway_is_taken() {
+fn disabled_features_and_no_op_settings_are_accepted() {
     for text in [
         r#""acl": {"enabled": false, "default_policy": "deny", "tokens": {"agent": "x"}}"#,
         r#""audit": {"enabled": false}"#,
@@ -488,8 +488,8 @@ fn what_is_switched_off_and_what_herald_does_anyway_is_taken() {
 }
 
 #[test]
-fn of_two_spellings_for_the_page_the_last_file_counts() {
-    let directory = Directory::new();
+fn last_file_wins_across_ui_aliases() {
+    let directory = TempDirectory::new();
     for (first, second, wanted) in [
         (
             r#"{"ui": false}"#,
@@ -515,7 +515,7 @@ fn of_two_spellings_for_the_page_the_last_file_counts() {
 }
 
 #[test]
-fn a_path_or_a_link_that_the_console_cannot_use_is_refused() {
+fn invalid_console_path_or_link_is_rejected() {
     for (keys, reason) in [
         (r#""content_path": "/""#, "neither / nor below /v1/"),
         (r#""content_path": "v1/kv""#, "neither / nor below /v1/"),
@@ -525,32 +525,32 @@ fn a_path_or_a_link_that_the_console_cannot_use_is_refused() {
             "must begin with http",
         ),
     ] {
-        let complaint = complaint(&format!(r#"{{"ui_config": {{{keys}}}}}"#));
+        let complaint = load_error(&format!(r#"{{"ui_config": {{{keys}}}}}"#));
         assert!(complaint.contains(reason), "{complaint}");
     }
 }
 
 #[test]
-fn the_log_goes_into_files_as_told() {
+fn log_file_settings_are_applied() {
     let file = |keys: &str| read(&format!("{{{keys}}}")).unwrap().log.file;
     assert_eq!(file(r#""log_file": "", "log_rotate_bytes": 9"#), None);
     let all = file(r#""log_file": "/l/a.log""#).unwrap();
-    assert_eq!((all.octets_max, all.older_max), (None, None));
-    assert_eq!(all.age_max, Duration::from_secs(86_400));
+    assert_eq!((all.max_bytes, all.max_rotated_files), (None, None));
+    assert_eq!(all.max_age, Duration::from_secs(86_400));
     let some = file(
         r#""log_file": "/l/", "log_rotate_bytes": 9, "log_rotate_duration": "1h",
             "log_rotate_max_files": 2"#,
     );
     let some = some.unwrap();
-    assert_eq!((some.octets_max, some.older_max), (Some(9), Some(2)));
-    assert_eq!(some.age_max, Duration::from_secs(3_600));
+    assert_eq!((some.max_bytes, some.max_rotated_files), (Some(9), Some(2)));
+    assert_eq!(some.max_age, Duration::from_secs(3_600));
     let none = file(r#""log_file": "/l/", "log_rotate_max_files": -1"#);
-    assert_eq!(none.unwrap().older_max, Some(0));
+    assert_eq!(none.unwrap().max_rotated_files, Some(0));
 }
 
 #[test]
-fn the_key_of_gossip_may_stand_in_a_file_of_its_own() {
-    let directory = Directory::new();
+fn gossip_key_can_be_read_from_file() {
+    let directory = TempDirectory::new();
     let key = "cg8StVXbQJ0gPvMd9o7yrg==";
     let file = directory.write("gossip.key", &format!("{key}\n"));
     let encrypt = |text: String| flag("encrypt", "encrypt", SettingValue::Text(text));
@@ -570,8 +570,8 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[test]
-fn dangerous_set_ups_are_warned_of_and_ordinary_ones_are_not() {
-    let directory = Directory::new();
+fn only_dangerous_configurations_get_warnings() {
+    let directory = TempDirectory::new();
     set_mode(&directory.0, 0o755);
     let key = directory.write("gossip.key", "cg8StVXbQJ0gPvMd9o7yrg==");
     let file = directory.0.join("c.json");
@@ -630,7 +630,7 @@ fn dangerous_set_ups_are_warned_of_and_ordinary_ones_are_not() {
 }
 
 #[test]
-fn figures_are_named_and_filtered_as_told() {
+fn telemetry_settings_control_metric_names_and_filters() {
     let config = read("{}").unwrap();
     assert_eq!(config.metrics, herald_base::metrics::Naming::default());
     assert!(!config.http.prometheus_retention.is_zero());
@@ -641,14 +641,14 @@ fn figures_are_named_and_filtered_as_told() {
     )
     .unwrap();
     assert_eq!(config.metrics.prefix, "a_b");
-    assert!(!config.metrics.otherwise);
+    assert!(!config.metrics.filter_default);
     assert_eq!(config.metrics.rules, ["+a_b_dns".parse().unwrap()]);
     assert!(config.http.prometheus_retention.is_zero());
 }
 
 #[test]
-fn mistakes_in_telemetry_are_named() {
-    let complaint = |keys: &str| complaint(&format!("{{\"telemetry\": {keys}}}"));
+fn invalid_telemetry_settings_are_rejected() {
+    let complaint = |keys: &str| load_error(&format!("{{\"telemetry\": {keys}}}"));
     for (keys, expected) in [
         (
             r#"{"prefix_filter": ["+a", "herald"]}"#,
@@ -678,7 +678,7 @@ fn mistakes_in_telemetry_are_named() {
 }
 
 #[test]
-fn every_key_of_the_reference_is_known() {
+fn every_consul_setting_is_recognized() {
     // Each Consul setting is accepted or rejected as unsupported, but never reported as unknown.
     for key in "addresses advertise_addr advertise_addr_wan alt_domain autopilot bind_addr bootstrap \
         bootstrap_expect check checks check_output_max_size check_update_interval client_addr \
@@ -705,7 +705,7 @@ fn every_key_of_the_reference_is_known() {
 
 #[test]
 fn later_files_win_and_lists_append() {
-    let directory = Directory::new();
+    let directory = TempDirectory::new();
     let first = directory.write(
         "a.json",
         r#"{"datacenter": "one", "node_meta": {"a": "1", "b": "1"},
@@ -717,7 +717,7 @@ fn later_files_win_and_lists_append() {
     );
     directory.write("m.json", r#"{"datacenter": "two"}"#);
     directory.write("ignored.txt", "not read");
-    let later = Directory::new();
+    let later = TempDirectory::new();
     let last = later.write(
         "l.json",
         r#"{"dns_config": {"reverse_zones": ["16.172.in-addr.arpa"]}}"#,
@@ -726,14 +726,14 @@ fn later_files_win_and_lists_append() {
     assert_eq!(config.identity.datacenter.as_str(), "three");
     let meta: Vec<_> = config.identity.meta.iter().collect();
     assert_eq!(meta, [("B", "3"), ("a", "1"), ("b", "2")]);
-    assert_eq!(config.answers.node_ttl, Duration::from_secs(1));
+    assert_eq!(config.dns_options.node_ttl, Duration::from_secs(1));
     let zones = ["10.in-addr.arpa", "10.in-addr.arpa", "16.172.in-addr.arpa"];
-    assert_eq!(config.answers.reverse_zones, zones);
+    assert_eq!(config.dns_options.reverse_zones, zones);
 }
 
 #[test]
-fn flags_win_over_files_and_are_named_in_complaints() {
-    let directory = Directory::new();
+fn flags_override_files_and_are_named_in_errors() {
+    let directory = TempDirectory::new();
     let file = directory.write(
         "c.json",
         r#"{"datacenter": "one", "ports": {"dns": 1, "http": 2}}"#,
@@ -767,16 +767,16 @@ fn flags_win_over_files_and_are_named_in_complaints() {
 }
 
 #[test]
-fn a_mistake_counts_also_where_a_later_file_hides_it() {
-    let directory = Directory::new();
+fn overridden_invalid_value_is_still_an_error() {
+    let directory = TempDirectory::new();
     let first = directory.write("a.json", r#"{"ui": 1}"#);
     let second = directory.write("b.json", r#"{"ui": true}"#);
     assert!(load(&[&first, &second], Vec::new()).is_err());
 }
 
 #[test]
-fn files_that_cannot_be_read_are_named() {
-    let directory = Directory::new();
+fn unreadable_file_is_named_in_error() {
+    let directory = TempDirectory::new();
     let missing = directory.0.join("missing.json");
     let error = load(&[&missing], Vec::new()).unwrap_err().to_string();
     assert!(
@@ -788,16 +788,16 @@ fn files_that_cannot_be_read_are_named() {
 }
 
 #[test]
-fn text_that_is_not_json_is_refused_with_its_line() {
-    assert!(complaint("{\n\"ui\": tru\n}").starts_with("c.json:2: not valid JSON"));
-    assert!(complaint("[]").contains("one object"));
-    assert!(complaint("").starts_with("c.json:"));
+fn invalid_json_is_rejected_with_line() {
+    assert!(load_error("{\n\"ui\": tru\n}").starts_with("c.json:2: not valid JSON"));
+    assert!(load_error("[]").contains("one object"));
+    assert!(load_error("").starts_with("c.json:"));
     let deep = format!(
         "{{\"acl\": {}{}}}",
         "[".repeat(100_000),
         "]".repeat(100_000)
     );
-    assert!(complaint(&deep).contains("c.json:1"));
+    assert!(load_error(&deep).contains("c.json:1"));
 }
 
 mod definitions;
@@ -857,7 +857,7 @@ mod arbitrary {
         }
 
         #[test]
-        fn json_is_taken_or_refused_with_its_place(value in json()) {
+        fn every_error_has_a_location(value in json()) {
             let text = serde_json::to_string_pretty(&value).unwrap();
             let result = Node::parse("x", &text)
                 .map_err(|problem| vec![problem])
@@ -880,9 +880,9 @@ mod arbitrary {
 }
 
 #[test]
-fn recursors_are_addresses_of_other_machines() {
+fn recursors_must_not_be_this_agent() {
     let config = read(r#"{"recursors": ["192.0.2.1", "[fd00::1]:5353", "192.0.2.1:53"]}"#).unwrap();
-    let addresses = config.answers.recursors.addresses;
+    let addresses = config.dns_options.recursors.addresses;
     assert_eq!(format!("{addresses:?}"), "[192.0.2.1:53, [fd00::1]:5353]");
     for (content, expected) in [
         (r#"{"recursors": ["ns..example"]}"#, "not resolved"),
@@ -908,21 +908,24 @@ fn recursors_are_addresses_of_other_machines() {
             "from 1ms to 1m0s",
         ),
     ] {
-        let complaint = complaint(content);
+        let complaint = load_error(content);
         assert!(complaint.contains(expected), "{complaint}");
     }
 }
 
 #[test]
-fn a_transfer_key_is_whole_and_its_secret_is_never_shown() {
+fn transfer_key_is_validated_and_secret_is_hidden() {
     let secret = "c2l4dGVlbiBvY3RldHMgb3IgbW9yZQ==";
     let transfer = |keys: &str| format!(r#"{{"dns_config": {{"transfer": {{{keys}}}}}}}"#);
     let config = read(&transfer(&format!(
         r#""key_name": "Herald.", "key_secret": "{secret}""#
     )))
     .unwrap();
-    assert_eq!(config.answers.transfer.key_name.as_deref(), Some("herald"));
-    assert!(!format!("{} {:?}", config.shown(), config.answers).contains(secret));
+    assert_eq!(
+        config.dns_options.transfer.key_name.as_deref(),
+        Some("herald")
+    );
+    assert!(!format!("{} {:?}", config.to_debug_json(), config.dns_options).contains(secret));
     for (keys, expected) in [
         (r#""key_name": "k""#, "need each other"),
         (
@@ -937,7 +940,7 @@ fn a_transfer_key_is_whole_and_its_secret_is_never_shown() {
         (r#""notify": ["ns.example"]"#, "needs an IP address"),
         (r#""records_max": 0"#, "from 1 to 1000"),
     ] {
-        let complaint = complaint(&transfer(keys));
+        let complaint = load_error(&transfer(keys));
         assert!(
             complaint.contains(expected) && !complaint.contains("hidden"),
             "{complaint}"

@@ -1,13 +1,13 @@
 //! Tests of bootstrap, Raft and autopilot settings.
 
 use herald_leader::Autopilot;
-use herald_raft::Compaction;
+use herald_raft::CompactionConfig;
 
 use super::*;
 
 /// Loads one server configuration file outside development mode.
 fn server(text: &str) -> Result<Config, String> {
-    let directory = Directory::new();
+    let directory = TempDirectory::new();
     let file = directory.write("c.json", text);
     let setting = |key, value: &str| Setting {
         flag: key,
@@ -31,7 +31,7 @@ fn server(text: &str) -> Result<Config, String> {
 }
 
 #[test]
-fn a_server_founds_alone_or_with_as_many_as_it_is_told() {
+fn bootstrap_expect_of_one_means_bootstrap() {
     for (keys, bootstrap, expect) in [
         ("", false, 0),
         (r#", "bootstrap": true"#, true, 0),
@@ -42,13 +42,13 @@ fn a_server_founds_alone_or_with_as_many_as_it_is_told() {
         (r#", "bootstrap_expect": 5"#, false, 5),
     ] {
         let config = server(&format!("{{\"server\": true{keys}}}")).unwrap();
-        let told = (config.identity.bootstrap, config.identity.expect);
-        assert_eq!(told, (bootstrap, expect), "{keys}");
+        let configured = (config.identity.bootstrap, config.identity.bootstrap_expect);
+        assert_eq!(configured, (bootstrap, expect), "{keys}");
     }
 }
 
 #[test]
-fn what_does_not_go_together_is_refused() {
+fn conflicting_bootstrap_settings_are_rejected() {
     for (text, expected) in [
         (
             r#"{"server": true, "bootstrap": true, "bootstrap_expect": 3}"#,
@@ -67,16 +67,16 @@ fn what_does_not_go_together_is_refused() {
         assert_eq!(server(text).unwrap_err(), expected);
     }
     assert_eq!(
-        complaint(r#"{"bootstrap_expect": 3}"#),
+        load_error(r#"{"bootstrap_expect": 3}"#),
         "c.json:1: bootstrap_expect: 3 is not possible with -dev, where a server is always alone"
     );
 }
 
 #[test]
-fn timers_are_those_of_the_reference_unless_told_otherwise() {
+fn raft_timers_default_to_consul_values() {
     let config = server(r#"{"server": true}"#).unwrap();
     assert_eq!(config.raft.multiplier, 5);
-    assert_eq!(config.raft.hold, Duration::from_secs(7));
+    assert_eq!(config.raft.hold_timeout, Duration::from_secs(7));
     assert_eq!(config.leave.drain, Duration::from_secs(5));
     let config = server(
         r#"{"server": true, "performance": {"raft_multiplier": 1, "leave_drain_time": "1s",
@@ -84,28 +84,28 @@ fn timers_are_those_of_the_reference_unless_told_otherwise() {
     )
     .unwrap();
     assert_eq!(config.raft.multiplier, 1);
-    assert_eq!(config.raft.hold, Duration::from_secs(2));
+    assert_eq!(config.raft.hold_timeout, Duration::from_secs(2));
     assert_eq!(config.leave.drain, Duration::from_secs(1));
 }
 
 #[test]
-fn the_rules_for_votes_are_those_of_the_reference_unless_told_otherwise() {
+fn autopilot_defaults_to_consul_values() {
     let rules = |keys: &str| {
         let text = format!(r#"{{"server": true, "autopilot": {{{keys}}}}}"#);
         server(&text).map(|config| config.autopilot)
     };
     let standard = Autopilot::default();
-    assert_eq!(standard.stabilization, Duration::from_secs(10));
+    assert_eq!(standard.stabilization_time, Duration::from_secs(10));
     assert_eq!(rules(""), Ok(standard));
     assert_eq!(rules(r#""min_quorum": 0"#), Ok(standard));
-    let told = r#""cleanup_dead_servers": false, "min_quorum": 5,
+    let configured = r#""cleanup_dead_servers": false, "min_quorum": 5,
         "server_stabilization_time": "1m""#;
     let expected = Autopilot {
-        stabilization: Duration::from_secs(60),
-        removes_dead: false,
-        voters_min: 5,
+        stabilization_time: Duration::from_secs(60),
+        cleanup_dead_servers: false,
+        min_voters: 5,
     };
-    assert_eq!(rules(told), Ok(expected));
+    assert_eq!(rules(configured), Ok(expected));
     assert_eq!(
         rules(r#""min_quorum": 4"#),
         Err(
@@ -117,20 +117,27 @@ fn the_rules_for_votes_are_those_of_the_reference_unless_told_otherwise() {
 }
 
 #[test]
-fn the_log_is_made_shorter_as_told() {
+fn compaction_settings_are_applied() {
     let compaction = |text: &str| server(text).unwrap().raft.compaction;
-    let standard = Compaction::default();
+    let standard = CompactionConfig::default();
     assert_eq!(compaction(r#"{"server": true}"#), standard);
-    let told = r#"{"server": true, "raft_snapshot_threshold": 500, "raft_trailing_logs": 100}"#;
-    let (entries, kept) = (500, 100);
-    assert_eq!(compaction(told), Compaction { entries, kept });
+    let configured =
+        r#"{"server": true, "raft_snapshot_threshold": 500, "raft_trailing_logs": 100}"#;
+    let (snapshot_threshold, trailing_logs) = (500, 100);
+    assert_eq!(
+        compaction(configured),
+        CompactionConfig {
+            snapshot_threshold,
+            trailing_logs
+        }
+    );
     let zero = r#"{"server": true, "raft_snapshot_threshold": 0, "raft_trailing_logs": 0}"#;
     assert_eq!(compaction(zero), standard);
     for (key, value) in [
         ("raft_snapshot_threshold", 16_777_217),
         ("raft_trailing_logs", -1),
     ] {
-        let complaint = complaint(&format!(r#"{{"{key}": {value}}}"#));
+        let complaint = load_error(&format!(r#"{{"{key}": {value}}}"#));
         let named = [key, &value.to_string(), "from 0 to 16777216"];
         assert!(
             named.iter().all(|text| complaint.contains(text)),
@@ -140,7 +147,7 @@ fn the_log_is_made_shorter_as_told() {
 }
 
 #[test]
-fn the_log_is_kept_in_the_data_directory_but_not_in_development() {
+fn raft_log_is_in_data_dir_except_in_dev_mode() {
     let config = server(r#"{"server": true}"#).unwrap();
     let directory = config.raft.directory.unwrap();
     assert!(directory.ends_with("data/raft"), "{directory:?}");

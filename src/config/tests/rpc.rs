@@ -5,8 +5,8 @@ use rcgen::{CertificateParams, KeyPair};
 use super::*;
 
 /// Creates a directory with a self-signed certificate and its key.
-fn certificates() -> Directory {
-    let directory = Directory::new();
+fn certificates() -> TempDirectory {
+    let directory = TempDirectory::new();
     let key = KeyPair::generate().unwrap();
     let parameters = CertificateParams::new(["server.dc1.consul".to_owned()]).unwrap();
     let certificate = parameters.self_signed(&key).unwrap();
@@ -16,25 +16,22 @@ fn certificates() -> Directory {
 }
 
 /// Loads JSON in which `D/` stands for `directory`.
-fn read_in(directory: &Directory, text: &str) -> Result<Config, String> {
+fn read_in(directory: &TempDirectory, text: &str) -> Result<Config, String> {
     read(&text.replace("D/", &format!("{}/", directory.0.display())))
 }
 
 #[test]
-fn a_server_serves_agents_and_a_client_agent_does_not() {
+fn only_servers_have_rpc_config() {
     let server = read(r#"{"bind_addr": "0.0.0.0", "advertise_addr": "10.1.2.3"}"#).unwrap();
     let rpc = server.rpc.unwrap();
     assert_eq!(rpc.bind.to_string(), "0.0.0.0:8300");
     assert_eq!(server.identity.server_address.to_string(), "10.1.2.3:8300");
-    assert_eq!(rpc.connections_of_client_max, 1_000);
-    assert_eq!(server.calls.source, None);
+    assert_eq!(rpc.max_conns_per_client, 1_000);
+    assert_eq!(server.rpc_pool.source, None);
     let bound = read(r#"{"server": false, "bind_addr": "127.0.0.1"}"#).unwrap();
-    assert_eq!(bound.calls.source, Some([127, 0, 0, 1].into()));
+    assert_eq!(bound.rpc_pool.source, Some([127, 0, 0, 1].into()));
     assert_eq!(rpc.handshake_timeout, Duration::from_secs(5));
-    assert_eq!(
-        (rpc.streams_max, rpc.request_octets_max),
-        (4_096, 4_194_304)
-    );
+    assert_eq!((rpc.max_streams, rpc.max_request_bytes), (4_096, 4_194_304));
     assert!(rpc.tls.is_none() && !rpc.tls_only);
     assert_eq!(server.tls, TlsConfig::default());
     assert!(read(r#"{"server": false}"#).unwrap().rpc.is_none());
@@ -43,22 +40,19 @@ fn a_server_serves_agents_and_a_client_agent_does_not() {
 }
 
 #[test]
-fn limits_of_the_agent_rpc_reach_it() {
+fn rpc_limits_are_applied() {
     let rpc = |limits: &str| read(limits).unwrap().rpc.unwrap();
     let given = rpc(r#"{"ports": {"server": 0},
             "limits": {"rpc_max_conns_per_client": 7, "rpc_handshake_timeout": "250ms"}}"#);
     assert_eq!(given.bind.port(), 0);
-    assert_eq!(given.connections_of_client_max, 7);
+    assert_eq!(given.max_conns_per_client, 7);
     assert_eq!(given.handshake_timeout, Duration::from_millis(250));
     let unbounded = rpc(r#"{"limits": {"rpc_max_conns_per_client": 0}}"#);
-    assert_eq!(
-        unbounded.connections_of_client_max,
-        unbounded.connections_max
-    );
+    assert_eq!(unbounded.max_conns_per_client, unbounded.max_connections);
 }
 
 #[test]
-fn values_of_the_agent_rpc_that_make_no_sense_are_named_with_their_place() {
+fn invalid_rpc_settings_are_rejected_with_location() {
     for (keys, expected) in [
         (
             r#""limits": {"rpc_handshake_timeout": "0s"}"#,
@@ -90,13 +84,13 @@ fn values_of_the_agent_rpc_that_make_no_sense_are_named_with_their_place() {
             "verify_incoming_https: is not supported yet",
         ),
     ] {
-        let text = complaint(&format!("{{\n{keys}}}"));
+        let text = load_error(&format!("{{\n{keys}}}"));
         assert_eq!(text, format!("c.json:2: {expected}"));
     }
 }
 
 #[test]
-fn certificates_are_read_in_both_spellings() {
+fn tls_settings_accept_legacy_and_new_names() {
     let directory = certificates();
     let old = r#"{"cert_file": "D/c.pem", "key_file": "D/k.pem", "ca_file": "D/c.pem",
         "ca_path": "", "verify_incoming_rpc": true, "verify_outgoing": true,
@@ -130,7 +124,7 @@ fn certificates_are_read_in_both_spellings() {
     let rpc = read_in(&directory, open).unwrap().rpc.unwrap();
     assert!(rpc.tls.is_some() && !rpc.tls_only);
     let authorities_only = r#"{"ca_path": "D/", "verify_outgoing": true}"#;
-    let directory = Directory::new();
+    let directory = TempDirectory::new();
     let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::default().self_signed(&key).unwrap();
     directory.write("a.pem", &certificate.pem());
@@ -139,18 +133,18 @@ fn certificates_are_read_in_both_spellings() {
 }
 
 #[test]
-fn two_spellings_that_differ_are_refused() {
+fn conflicting_tls_aliases_are_rejected() {
     let text = "{\n\"verify_outgoing\": false, \"cert_file\": \"a\",\n\"tls\": {\"internal_rpc\": \
                 {\"cert_file\": \"b\"},\n\"defaults\": {\"verify_outgoing\": true}}}";
     let expected = "c.json:3: tls.internal_rpc.cert_file: is not what cert_file says, which is \
                     another spelling of it\n\
                     c.json:4: tls.defaults.verify_outgoing: is not what verify_outgoing says, \
                     which is another spelling of it";
-    assert_eq!(complaint(text), expected);
+    assert_eq!(load_error(text), expected);
 }
 
 #[test]
-fn a_setting_that_lacks_another_is_named_as_it_was_written() {
+fn missing_tls_dependency_error_uses_name_as_written() {
     let authorities = "needs ca_file or ca_path: peers are checked against these authorities";
     for (keys, expected) in [
         (
@@ -176,13 +170,13 @@ fn a_setting_that_lacks_another_is_named_as_it_was_written() {
             format!("tls.internal_rpc.verify_server_hostname: {authorities}"),
         ),
     ] {
-        let text = complaint(&format!("{{\n{keys}}}"));
+        let text = load_error(&format!("{{\n{keys}}}"));
         assert_eq!(text, format!("c.json:2: {expected}"));
     }
 }
 
 #[test]
-fn files_of_certificates_that_cannot_be_used_are_named() {
+fn unusable_certificate_files_are_named_in_error() {
     let directory = certificates();
     let missing = r#"{"cert_file": "D/c.pem", "key_file": "D/nowhere.pem"}"#;
     let text = read_in(&directory, missing).unwrap_err();
@@ -201,14 +195,14 @@ fn files_of_certificates_that_cannot_be_used_are_named() {
 }
 
 #[test]
-fn certificates_and_the_patience_of_the_agent_rpc_take_a_restart_to_change() {
+fn certificates_and_handshake_timeout_need_restart() {
     let directory = certificates();
-    let before = read("{}").unwrap().written;
+    let before = read("{}").unwrap().restart_keys;
     // Connection limits are reloadable.
     let text = r#"{"limits": {"rpc_max_conns_per_client": 7, "http_max_conns_per_client": 7,
             "rpc_handshake_timeout": "1s"},
         "tls": {"defaults": {"cert_file": "D/c.pem", "key_file": "D/k.pem"}}}"#;
-    let after = read_in(&directory, text).unwrap().written;
+    let after = read_in(&directory, text).unwrap().restart_keys;
     let expected = [
         "limits.rpc_handshake_timeout",
         "tls.defaults.cert_file",

@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use herald_gossip::keyring::{Key, Keyring};
 use herald_gossip::wire::{
-    Assembler, Codec, DropReason, Message, Settings, StreamMessage, append_compound, seal_stream,
+    Assembler, DropReason, Message, PacketCodec, StreamMessage, WireSettings, append_compound,
+    seal_stream,
 };
 
 const FILES: [&str; 7] = [
@@ -31,7 +32,7 @@ const WITHOUT_EFFECT: [&str; 1] = ["constructed/crc-inside-compound"];
 
 struct Vector {
     id: String,
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
     is_stream: bool,
     keyring: Option<Arc<Keyring>>,
     label: Arc<[u8]>,
@@ -49,7 +50,7 @@ impl Vector {
         let key = key.map(|key| Key::new(&hex(key)).unwrap());
         Self {
             id: vector["id"].as_str().unwrap().into(),
-            octets: hex(vector["hex"].as_str().unwrap()),
+            bytes: hex(vector["hex"].as_str().unwrap()),
             is_stream: vector["transport"] == "tcp",
             keyring: key.map(|key| Arc::new(Keyring::new(key))),
             label: vector["label"].as_str().unwrap_or("").as_bytes().into(),
@@ -58,8 +59,8 @@ impl Vector {
         }
     }
 
-    fn settings(&self) -> Settings {
-        Settings {
+    fn settings(&self) -> WireSettings {
+        WireSettings {
             label: self.label.clone(),
             compress: false,
             verify_incoming: true,
@@ -67,9 +68,9 @@ impl Vector {
         }
     }
 
-    fn codec(&self) -> Codec {
+    fn codec(&self) -> PacketCodec {
         let keyring = Arc::new(ArcSwapOption::new(self.keyring.clone()));
-        Codec::new(self.settings(), keyring)
+        PacketCodec::new(self.settings(), keyring)
     }
 
     fn assembler(&self) -> Assembler {
@@ -78,9 +79,9 @@ impl Vector {
 
     /// Decodes a packet, and returns the outcome, each message as a tree, and each message
     /// re-encoded.
-    fn open(&self, octets: &[u8]) -> (Result<(), DropReason>, Vec<Value>, Vec<Vec<u8>>) {
+    fn open(&self, bytes: &[u8]) -> (Result<(), DropReason>, Vec<Value>, Vec<Vec<u8>>) {
         let (mut trees, mut written) = (Vec::new(), Vec::new());
-        let outcome = self.codec().open(octets, &mut |message: Message<'_>| {
+        let outcome = self.codec().open(bytes, &mut |message: Message<'_>| {
             trees.push(tree::message(&message));
             let mut out = Vec::new();
             message.encode(&mut out);
@@ -90,14 +91,14 @@ impl Vector {
     }
 
     /// Feeds a stream to the assembler in chunks of `piece` bytes, and returns its plaintext.
-    fn assemble(&self, octets: &[u8], piece: usize) -> Result<Vec<u8>, DropReason> {
+    fn assemble(&self, bytes: &[u8], piece: usize) -> Result<Vec<u8>, DropReason> {
         let mut assembler = self.assembler();
-        for piece in octets.chunks(piece) {
+        for piece in bytes.chunks(piece) {
             if let Some(plain) = assembler.push(piece)? {
                 return Ok(plain.to_vec());
             }
         }
-        Err(Assembler::cut())
+        Err(Assembler::truncated())
     }
 }
 
@@ -150,15 +151,15 @@ fn normalise(tree: &Value) -> Value {
     tree
 }
 
-fn holds(tree: &Value, name: &str) -> bool {
+fn contains_message(tree: &Value, name: &str) -> bool {
     let parts = tree["parts"].as_array().into_iter().flatten();
     tree["name"] == name
-        || holds_in(tree.get("inner"), name)
-        || parts.into_iter().any(|part| holds(part, name))
+        || option_contains_message(tree.get("inner"), name)
+        || parts.into_iter().any(|part| contains_message(part, name))
 }
 
-fn holds_in(tree: Option<&Value>, name: &str) -> bool {
-    tree.is_some_and(|tree| holds(tree, name))
+fn option_contains_message(tree: Option<&Value>, name: &str) -> bool {
+    tree.is_some_and(|tree| contains_message(tree, name))
 }
 
 /// Returns whether every map in the memberlist messages was encoded with sorted keys.
@@ -180,7 +181,7 @@ fn is_sorted(tree: &Value) -> bool {
 fn every_packet_decodes_to_its_tree() {
     let mut count = 0;
     for vector in accepted(false) {
-        let (outcome, trees, _) = vector.open(&vector.octets);
+        let (outcome, trees, _) = vector.open(&vector.bytes);
         let message = &vector.decoded["message"];
         if WITHOUT_EFFECT.contains(&vector.id.as_str()) {
             assert!(outcome.is_err() && trees.is_empty(), "{}", vector.id);
@@ -199,12 +200,12 @@ fn every_packet_decodes_to_its_tree() {
 }
 
 #[test]
-fn every_stream_decodes_to_its_tree_however_it_arrives() {
+fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
     let mut count = 0;
     for vector in accepted(true) {
-        let plain = vector.assemble(&vector.octets, usize::MAX).unwrap();
+        let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
         for piece in [1, 7, 1_000] {
-            let pieced = vector.assemble(&vector.octets, piece);
+            let pieced = vector.assemble(&vector.bytes, piece);
             assert_eq!(pieced.as_ref(), Ok(&plain), "{} {piece}", vector.id);
         }
         let message = StreamMessage::decode(&plain).unwrap();
@@ -219,12 +220,12 @@ fn every_stream_decodes_to_its_tree_however_it_arrives() {
             object.remove(layer);
         }
         object.remove("plain_sha256");
-        if let Some(octets) = object.remove("plain_len") {
-            assert_eq!(octets, plain.len(), "{}", vector.id);
+        if let Some(bytes) = object.remove("plain_len") {
+            assert_eq!(bytes, plain.len(), "{}", vector.id);
             object.remove("plain_hex");
         }
-        if let Some(octets) = object.remove("plain_hex") {
-            assert_eq!(octets, HEXLOWER.encode(&plain), "{}", vector.id);
+        if let Some(bytes) = object.remove("plain_hex") {
+            assert_eq!(bytes, HEXLOWER.encode(&plain), "{}", vector.id);
         }
         assert_eq!(
             tree::stream(&message),
@@ -238,18 +239,18 @@ fn every_stream_decodes_to_its_tree_however_it_arrives() {
 }
 
 #[test]
-fn packets_with_their_keys_in_order_are_written_as_they_were() {
+fn packets_with_sorted_keys_reencode_identically() {
     let mut count = 0;
     for vector in accepted(false) {
         let message = &vector.decoded["message"];
-        let compressed = holds(message, "compress");
+        let compressed = contains_message(message, "compress");
         let skip = compressed || !is_sorted(message) || !message["truncated"].is_null();
         if skip || WITHOUT_EFFECT.contains(&vector.id.as_str()) {
             continue;
         }
-        let (_, _, written) = vector.open(&vector.octets);
+        let (_, _, written) = vector.open(&vector.bytes);
         let mut payload = Vec::new();
-        if holds(message, "compound") {
+        if contains_message(message, "compound") {
             append_compound(written.iter().map(Vec::as_slice), &mut payload);
         } else {
             payload.clone_from(&written[0]);
@@ -257,10 +258,14 @@ fn packets_with_their_keys_in_order_are_written_as_they_were() {
         // Compare the plaintext, since encryption uses a random nonce.
         let settings = vector.settings();
         let mut plain = Vec::new();
-        Codec::new(settings, Arc::default()).seal(&payload, holds(message, "hasCrc"), &mut plain);
+        PacketCodec::new(settings, Arc::default()).seal(
+            &payload,
+            contains_message(message, "hasCrc"),
+            &mut plain,
+        );
         let expected = vector.decoded["plain_hex"]
             .as_str()
-            .map_or_else(|| vector.octets.clone(), hex);
+            .map_or_else(|| vector.bytes.clone(), hex);
         assert_eq!(plain, expected, "{}", vector.id);
         // The encrypted packet decodes to the same messages.
         let mut sealed = Vec::new();
@@ -277,10 +282,10 @@ fn packets_with_their_keys_in_order_are_written_as_they_were() {
 }
 
 #[test]
-fn captured_streams_are_written_as_they_were() {
+fn captured_streams_reencode_identically() {
     let mut count = 0;
     for vector in accepted(true) {
-        let plain = vector.assemble(&vector.octets, usize::MAX).unwrap();
+        let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
         let mut written = Vec::new();
         StreamMessage::decode(&plain).unwrap().encode(&mut written);
         if !vector.id.starts_with("constructed/") && !vector.id.starts_with("hostile/") {
@@ -289,7 +294,7 @@ fn captured_streams_are_written_as_they_were() {
         }
         // The stream round-trips with and without compression.
         for compress in [false, true] {
-            let settings = Settings {
+            let settings = WireSettings {
                 compress,
                 ..vector.settings()
             };
@@ -306,7 +311,7 @@ fn captured_streams_are_written_as_they_were() {
 }
 
 #[test]
-fn what_is_to_be_rejected_has_no_effect() {
+fn invalid_vectors_are_rejected_without_effect() {
     let mut count = 0;
     for vector in vectors() {
         if vector.accepted {
@@ -315,12 +320,12 @@ fn what_is_to_be_rejected_has_no_effect() {
         count += 1;
         if vector.is_stream {
             for piece in [1, 1_000, usize::MAX] {
-                let plain = vector.assemble(&vector.octets, piece);
+                let plain = vector.assemble(&vector.bytes, piece);
                 let decoded = plain.as_ref().map(|plain| StreamMessage::decode(plain));
                 assert!(!matches!(decoded, Ok(Ok(_))), "{}", vector.id);
             }
         } else {
-            let (outcome, trees, _) = vector.open(&vector.octets);
+            let (outcome, trees, _) = vector.open(&vector.bytes);
             assert!(outcome.is_err() && trees.is_empty(), "{}", vector.id);
         }
     }
@@ -328,26 +333,26 @@ fn what_is_to_be_rejected_has_no_effect() {
 }
 
 /// Feeds bytes to every decoder. The only check is that none of them panics.
-fn open_anyhow(vector: &Vector, octets: &[u8]) {
-    let _ = vector.codec().open(octets, &mut |_| {});
+fn decode_every_way(vector: &Vector, bytes: &[u8]) {
+    let _ = vector.codec().open(bytes, &mut |_| {});
     for piece in [97, usize::MAX] {
-        if let Ok(plain) = vector.assemble(octets, piece) {
+        if let Ok(plain) = vector.assemble(bytes, piece) {
             let _ = StreamMessage::decode(&plain);
         }
     }
-    let _ = Message::decode(octets);
-    let _ = StreamMessage::decode(octets);
+    let _ = Message::decode(bytes);
+    let _ = StreamMessage::decode(bytes);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_octets_never_panic(octets in prop::collection::vec(any::<u8>(), 0..300), kind in 0..16u8) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..16u8) {
         let vector = Vector::new(&serde_json::json!({ "id": "", "hex": "" }));
-        open_anyhow(&vector, &octets);
-        let typed: Vec<_> = [kind].into_iter().chain(octets).collect();
-        open_anyhow(&vector, &typed);
+        decode_every_way(&vector, &bytes);
+        let typed: Vec<_> = [kind].into_iter().chain(bytes).collect();
+        decode_every_way(&vector, &typed);
     }
 
     #[test]
@@ -359,14 +364,14 @@ proptest! {
         // Long vectors are excluded to keep each case fast.
         let vectors: Vec<_> = SHORT.with(Clone::clone);
         let (vector, plain) = which.get(&vectors);
-        let mut octets = plain.clone();
-        for (place, octet) in changes {
-            let place = place.index(octets.len());
-            octets[place] = octet;
+        let mut bytes = plain.clone();
+        for (place, byte) in changes {
+            let place = place.index(bytes.len());
+            bytes[place] = byte;
         }
-        open_anyhow(vector, &octets);
-        octets.truncate(cut.index(octets.len()));
-        open_anyhow(vector, &octets);
+        decode_every_way(vector, &bytes);
+        bytes.truncate(cut.index(bytes.len()));
+        decode_every_way(vector, &bytes);
     }
 }
 
@@ -374,10 +379,10 @@ thread_local! {
     /// Vectors with their plaintext, for mutation: mutated ciphertext would only fail to decrypt.
     static SHORT: Vec<(Arc<Vector>, Vec<u8>)> = vectors()
         .into_iter()
-        .filter(|vector| (1..3_000).contains(&vector.octets.len()))
+        .filter(|vector| (1..3_000).contains(&vector.bytes.len()))
         .map(|mut vector| {
             let plain = vector.decoded["plain_hex"].as_str();
-            let plain = plain.map_or_else(|| vector.octets.clone(), hex);
+            let plain = plain.map_or_else(|| vector.bytes.clone(), hex);
             vector.keyring = None;
             (Arc::new(vector), plain)
         })

@@ -7,7 +7,8 @@ use serde_json::{Map, Value, json};
 
 use herald_base::msgpack::Reader;
 use herald_gossip::wire::{
-    Accusation, Ack, Alive, IndirectPing, Message, NodeState, Ping, PushPull, Source, StreamMessage,
+    Accusation, Ack, Alive, IndirectPing, Message, Ping, PingSource, PushPull, PushPullNode,
+    StreamMessage,
 };
 
 /// Converts a packet message.
@@ -16,10 +17,10 @@ pub(crate) fn message(message: &Message<'_>) -> Value {
         Message::Ping(ping) => named(0, "ping", "body", ping_body(ping)),
         Message::IndirectPing(ping) => named(1, "indirectPing", "body", indirect_body(ping)),
         Message::Ack(ack) => named(2, "ackResp", "body", ack_body(ack)),
-        Message::Suspect(accusation) => named(3, "suspect", "body", accused(accusation)),
+        Message::Suspect(accusation) => named(3, "suspect", "body", accusation_body(accusation)),
         Message::Alive(alive) => named(4, "alive", "body", alive_body(alive)),
-        Message::Dead(accusation) => named(5, "dead", "body", accused(accusation)),
-        Message::User(octets) => named(8, "user", "user", serf(octets)),
+        Message::Dead(accusation) => named(5, "dead", "body", accusation_body(accusation)),
+        Message::User(bytes) => named(8, "user", "user", serf(bytes)),
         Message::Nack { sequence } => named(11, "nackResp", "body", json!({ "SeqNo": sequence })),
     }
 }
@@ -28,11 +29,11 @@ pub(crate) fn message(message: &Message<'_>) -> Value {
 pub(crate) fn stream(message: &StreamMessage<'_>) -> Value {
     match message {
         StreamMessage::PushPull(state) => push_pull(state),
-        StreamMessage::User(octets) => json!({
+        StreamMessage::User(bytes) => json!({
             "type": 8,
             "name": "user",
-            "header": { "UserMsgLen": octets.len() },
-            "user": serf(octets),
+            "header": { "UserMsgLen": bytes.len() },
+            "user": serf(bytes),
         }),
         StreamMessage::Ping(ping) => named(0, "ping", "body", ping_body(ping)),
         StreamMessage::Ack(ack) => named(2, "ackResp", "body", ack_body(ack)),
@@ -48,7 +49,7 @@ fn named(number: u8, name: &str, field: &str, value: Value) -> Value {
     object.into()
 }
 
-fn insert_source(body: &mut Value, source: Option<&Source<'_>>) {
+fn insert_source(body: &mut Value, source: Option<&PingSource<'_>>) {
     let Some(source) = source else { return };
     body["SourceAddr"] = source.address.ip().to_string().into();
     body["SourcePort"] = source.address.port().into();
@@ -78,13 +79,13 @@ fn indirect_body(ping: &IndirectPing<'_>) -> Value {
 fn ack_body(ack: &Ack<'_>) -> Value {
     let payload = match ack.payload.split_first() {
         None => Value::Null,
-        Some((1, coordinate)) => json!({ "version": 1, "coordinate": whole(coordinate) }),
-        Some(_) => octets(ack.payload),
+        Some((1, coordinate)) => json!({ "version": 1, "coordinate": decode_exact(coordinate) }),
+        Some(_) => text_or_hex(ack.payload),
     };
     json!({ "SeqNo": ack.sequence, "Payload": payload })
 }
 
-fn accused(accusation: &Accusation<'_>) -> Value {
+fn accusation_body(accusation: &Accusation<'_>) -> Value {
     json!({
         "Incarnation": accusation.incarnation,
         "Node": accusation.node,
@@ -99,7 +100,7 @@ fn alive_body(alive: &Alive<'_>) -> Value {
     body
 }
 
-fn node_state(node: &NodeState<'_>) -> Value {
+fn node_state(node: &PushPullNode<'_>) -> Value {
     let mut body = node_body(node.address, node.meta, node.versions.0);
     body["Incarnation"] = node.incarnation.into();
     body["Name"] = node.name.into();
@@ -111,9 +112,9 @@ fn node_body(address: SocketAddr, meta: &[u8], versions: [u8; 6]) -> Value {
     let meta = match meta.split_first() {
         Some((0xff, tags)) => match value(&mut Reader::new(tags)) {
             Some(tags) => json!({ "tags": tags }),
-            None => octets_in_hex(meta),
+            None => hex(meta),
         },
-        _ => json!({ "role": octets(meta) }),
+        _ => json!({ "role": text_or_hex(meta) }),
     };
     json!({
         "Addr": address.ip().to_string(),
@@ -166,7 +167,7 @@ fn serf(message: &[u8]) -> Value {
     let mut reader = Reader::new(body);
     if name == "relay" {
         let header = value(&mut reader).unwrap();
-        return json!({ "serf": name, "header": header, "inner": serf(reader.rest()) });
+        return json!({ "serf": name, "header": header, "inner": serf(reader.remaining()) });
     }
     let mut tree = json!({ "serf": name, "body": value(&mut reader).unwrap() });
     let payload = payload_of(body).unwrap_or_default();
@@ -178,7 +179,7 @@ fn serf(message: &[u8]) -> Value {
                 .unwrap()
                 .starts_with("consul:event:") =>
         {
-            tree["payload_consul_event"] = whole(payload);
+            tree["payload_consul_event"] = decode_exact(payload);
         }
         _ => {}
     }
@@ -189,38 +190,38 @@ fn serf(message: &[u8]) -> Value {
 fn payload_of(body: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.map().ok()? {
-        if reader.octets().ok()? == b"Payload" {
-            return reader.octets().ok();
+        if reader.bytes().ok()? == b"Payload" {
+            return reader.bytes().ok();
         }
         reader.skip().ok()?;
     }
     None
 }
 
-fn whole(input: &[u8]) -> Value {
+fn decode_exact(input: &[u8]) -> Value {
     let mut reader = Reader::new(input);
     let value = value(&mut reader).unwrap();
-    assert!(reader.rest().is_empty());
+    assert!(reader.remaining().is_empty());
     value
 }
 
 /// Decodes any msgpack value, or returns `None` if it is malformed.
 fn value(reader: &mut Reader<'_>) -> Option<Value> {
-    Some(match *reader.rest().first()? {
+    Some(match *reader.remaining().first()? {
         0xc0 => {
             reader.nil();
             Value::Null
         }
         0xc2 | 0xc3 => reader.boolean().ok()?.into(),
-        0xca | 0xcb => fraction(reader.float().ok()?),
+        0xca | 0xcb => float(reader.float().ok()?),
         0xcf => reader.unsigned::<u64>().ok()?.into(),
         0x00..=0x7f | 0xcc..=0xce | 0xd0..=0xd3 | 0xe0.. => reader.signed::<i64>().ok()?.into(),
         0x80..=0x8f | 0xde | 0xdf => {
             let mut object = Map::new();
             for _ in 0..reader.map().ok()? {
-                let name = reader.text().ok()?;
+                let name = reader.string().ok()?;
                 let field = match name {
-                    "Addr" | "IP" => address(reader.octets().ok()?),
+                    "Addr" | "IP" => address(reader.bytes().ok()?),
                     "Filters" if !reader.nil() => filters(reader)?,
                     "Filters" => Value::Null,
                     _ => value(reader)?,
@@ -236,41 +237,41 @@ fn value(reader: &mut Reader<'_>) -> Option<Value> {
             }
             array.into()
         }
-        _ => octets(reader.octets().ok()?),
+        _ => text_or_hex(reader.bytes().ok()?),
     })
 }
 
 fn filters(reader: &mut Reader<'_>) -> Option<Value> {
     let mut filters = Vec::new();
     for _ in 0..reader.array().ok()? {
-        let (kind, body) = reader.octets().ok()?.split_first()?;
+        let (kind, body) = reader.bytes().ok()?.split_first()?;
         let kind = ["node", "tag"].get(usize::from(*kind))?;
-        filters.push(json!({ "type": kind, "value": whole(body) }));
+        filters.push(json!({ "type": kind, "value": decode_exact(body) }));
     }
     Some(filters.into())
 }
 
 /// Converts a float through its text form, as the vectors were read: the JSON parser may be off in
 /// the last bit.
-fn fraction(number: f64) -> Value {
+fn float(number: f64) -> Value {
     serde_json::from_str(&format!("{number:?}")).unwrap()
 }
 
-fn address(octets: &[u8]) -> Value {
-    let address: IpAddr = match octets.len() {
-        4 => <[u8; 4]>::try_from(octets).unwrap().into(),
-        _ => <[u8; 16]>::try_from(octets).unwrap().into(),
+fn address(bytes: &[u8]) -> Value {
+    let address: IpAddr = match bytes.len() {
+        4 => <[u8; 4]>::try_from(bytes).unwrap().into(),
+        _ => <[u8; 16]>::try_from(bytes).unwrap().into(),
     };
     address.to_string().into()
 }
 
-fn octets(octets: &[u8]) -> Value {
-    match std::str::from_utf8(octets) {
+fn text_or_hex(bytes: &[u8]) -> Value {
+    match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.into(),
-        _ => octets_in_hex(octets),
+        _ => hex(bytes),
     }
 }
 
-fn octets_in_hex(octets: &[u8]) -> Value {
-    json!({ "hex": HEXLOWER.encode(octets) })
+fn hex(bytes: &[u8]) -> Value {
+    json!({ "hex": HEXLOWER.encode(bytes) })
 }

@@ -9,22 +9,22 @@ use super::{Pair, pair};
 use crate::support::http::{self, Reply};
 
 /// Maximum time until an error: far less than the agent spends on retrying a call.
-const AT_ONCE: Duration = Duration::from_secs(3);
+const ERROR_DEADLINE: Duration = Duration::from_secs(3);
 
-async fn ask(pair: &Pair, method: &str, path: &str, body: &Value) -> Reply {
+async fn request_with_deadline(pair: &Pair, method: &str, path: &str, body: &Value) -> Reply {
     let body = if body.is_null() {
         String::new()
     } else {
         body.to_string()
     };
-    let asked = http::request(pair.agent.http(), method, path, &[], &body);
-    let reply = tokio::time::timeout(AT_ONCE, asked).await;
+    let pending = http::request(pair.agent.http(), method, path, &[], &body);
+    let reply = tokio::time::timeout(ERROR_DEADLINE, pending).await;
     reply.unwrap_or_else(|_| panic!("{method} {path} hangs"))
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn what_is_not_served_is_an_error_at_once() {
+async fn unsupported_methods_fail_immediately() {
     let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
@@ -41,11 +41,11 @@ async fn what_is_not_served_is_an_error_at_once() {
         ),
     ] {
         let path = format!("/v1/{path}");
-        let reply = ask(&pair, method, &path, body).await;
-        let have = reply.text();
-        assert_eq!(reply.status, 500, "{path}: {have}");
-        assert!(have.contains("rpc: can't find"), "{path}: {have}");
-        assert!(have.contains(text), "{path}: {have}");
+        let reply = request_with_deadline(&pair, method, &path, body).await;
+        let actual = reply.text();
+        assert_eq!(reply.status, 500, "{path}: {actual}");
+        assert!(actual.contains("rpc: can't find"), "{path}: {actual}");
+        assert!(actual.contains(text), "{path}: {actual}");
     }
     // Features that Consul can disable are reported as disabled, with Consul's messages.
     for (path, status) in [
@@ -53,23 +53,29 @@ async fn what_is_not_served_is_an_error_at_once() {
         ("/v1/connect/ca/roots", 500),
         ("/v1/query/none/execute", 404),
     ] {
-        let reply = ask(&pair, "GET", path, &none).await;
+        let reply = request_with_deadline(&pair, "GET", path, &none).await;
         assert_eq!(reply.status, status, "{path}: {}", reply.text());
     }
     assert_eq!(
-        format!("{:?}", pair.agent.ask("none.query.consul A").await.code()),
+        format!("{:?}", pair.agent.query("none.query.consul A").await.code()),
         "NXDomain"
     );
     let saved = pair.agent.run(&["snapshot", "save", "/dev/null"]).await;
     assert_ne!(saved.code, 0, "{}", saved.out);
     assert!(!saved.err.is_empty());
     // Other calls still work over the same connection.
-    pair.resolves("web.service.consul A", &["10.1.0.1"]).await;
-    assert_eq!(pair.agree("/v1/health/service/web").await.status, 200);
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
+        .await;
+    assert_eq!(
+        pair.wait_for_same_response("/v1/health/service/web")
+            .await
+            .status,
+        200
+    );
 }
 
 /// Returns invalid registration bodies, with their expected errors.
-fn wrong_registrations() -> [(Value, &'static str); 4] {
+fn invalid_registrations() -> [(Value, &'static str); 4] {
     [
         (
             json!({"Node": "ext"}),
@@ -92,13 +98,13 @@ fn wrong_registrations() -> [(Value, &'static str); 4] {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn mistakes_are_told_in_the_same_words() {
+async fn errors_have_consuls_messages() {
     let pair = pair().await;
-    let refused = async |method, path, body: &Value, expected: &str| {
-        let reply = ask(&pair, method, path, body).await;
-        let have = reply.text();
-        assert_eq!(reply.status, 500, "{path} {body}: {have}");
-        assert!(have.contains(expected), "{path} {body}: {have}");
+    let assert_rejected = async |method, path, body: &Value, expected: &str| {
+        let reply = request_with_deadline(&pair, method, path, body).await;
+        let actual = reply.text();
+        assert_eq!(reply.status, 500, "{path} {body}: {actual}");
+        assert!(actual.contains(expected), "{path} {body}: {actual}");
     };
     for (path, expected) in [
         (
@@ -111,17 +117,17 @@ async fn mistakes_are_told_in_the_same_words() {
         ),
         ("/v1/catalog/nodes?dc=dc9", "No path to datacenter"),
     ] {
-        refused("GET", path, &Value::Null, expected).await;
+        assert_rejected("GET", path, &Value::Null, expected).await;
     }
-    for (body, expected) in &wrong_registrations() {
-        refused("PUT", "/v1/catalog/register", body, expected).await;
+    for (body, expected) in &invalid_registrations() {
+        assert_rejected("PUT", "/v1/catalog/register", body, expected).await;
     }
     let text = "rpc error making call: Must provide node";
-    refused("PUT", "/v1/catalog/deregister", &json!({}), text).await;
+    assert_rejected("PUT", "/v1/catalog/deregister", &json!({}), text).await;
     let body = json!({"Node": "c", "Coord": {"Vec": [0.0], "Error": 1.0}});
     let text = "rpc error making call: incompatible coordinate";
-    refused("PUT", "/v1/coordinate/update", &body, text).await;
+    assert_rejected("PUT", "/v1/coordinate/update", &body, text).await;
     assert!(!pair.server.has_node("ext").await, "nothing has changed");
-    let missing = pair.agent.ask("web.service.dc9.consul A").await;
+    let missing = pair.agent.query("web.service.dc9.consul A").await;
     assert_eq!(format!("{:?}", missing.code()), "NXDomain");
 }

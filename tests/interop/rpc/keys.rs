@@ -3,24 +3,27 @@
 use serde_json::json;
 
 use super::pair;
-use crate::kv::{acquires, on_key, said, send, session, transact};
+use crate::kv::{create_session, kv_op, send, status_and_text, transact, try_acquire};
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn the_agent_passes_on_keys_sessions_and_transactions() {
+async fn agent_forwards_keys_sessions_and_transactions() {
     let pair = pair().await;
     let at = pair.agent.http();
-    super::within(30, "the agent has its check", async || {
+    super::wait_within(30, "the agent has its check", async || {
         send(at, "GET health/node/c", "").await.json()[0].is_object()
     })
     .await;
-    let id = session(at, json!({"TTL": "1h", "Behavior": "delete"})).await;
-    assert!(acquires(at, "a/lock", &id).await);
+    let id = create_session(at, json!({"TTL": "1h", "Behavior": "delete"})).await;
+    assert!(try_acquire(at, "a/lock", &id).await);
     assert_eq!(
-        said(at, "PUT kv/a/b/c?flags=7&cas=0", "v").await,
+        status_and_text(at, "PUT kv/a/b/c?flags=7&cas=0", "v").await,
         "200 true"
     );
-    assert_eq!(said(at, "PUT kv/a/b/c?cas=0", "w").await, "200 false");
+    assert_eq!(
+        status_and_text(at, "PUT kv/a/b/c?cas=0", "w").await,
+        "200 false"
+    );
     assert_eq!(
         send(at, &format!("PUT session/renew/{id}"), "")
             .await
@@ -33,23 +36,28 @@ async fn the_agent_passes_on_keys_sessions_and_transactions() {
         "kv/a/?keys&separator=/",
         "session/node/c",
     ] {
-        assert_eq!(pair.agree(&format!("/v1/{path}")).await.status, 200);
+        assert_eq!(
+            pair.wait_for_same_response(&format!("/v1/{path}"))
+                .await
+                .status,
+            200
+        );
     }
 
     let node = json!({"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "10.0.0.1"}}});
     let service =
         json!({"Service": {"Verb": "set", "Node": "x", "Service": {"ID": "s", "Service": "s"}}});
     let check = json!({"Check": {"Verb": "set", "Check": {"Node": "x", "CheckID": "c"}}});
-    let written = transact(at, &[node, service, check, on_key("set", "t")])
+    let written = transact(at, &[node, service, check, kv_op("set", "t")])
         .await
         .json();
     assert_eq!(
         written["Results"][2]["Check"]["Status"], "critical",
         "{written}"
     );
-    let read = transact(at, &[on_key("get", "t")]).await.json();
+    let read = transact(at, &[kv_op("get", "t")]).await.json();
     assert_eq!(read["Results"][0]["KV"]["Value"], "dg==");
-    assert_eq!(transact(at, &[on_key("cas", "t")]).await.status, 409);
+    assert_eq!(transact(at, &[kv_op("cas", "t")]).await.status, 409);
 
     let wait = format!(
         "GET kv/a/lock?index={}",

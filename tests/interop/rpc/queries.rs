@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::{pair, resolves};
+use super::{pair, wait_for_records};
 use crate::support::http::request;
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn an_agent_keeps_and_runs_prepared_queries() {
+async fn agent_manages_and_executes_prepared_queries() {
     let pair = pair().await;
     for (tag, address) in [("a", "10.1.0.1"), ("b", "10.1.0.2")] {
         pair.register(json!({"ID": tag, "Name": "web", "Tags": [tag], "Address": address}))
@@ -24,11 +24,17 @@ async fn an_agent_keeps_and_runs_prepared_queries() {
     });
     let id = send("POST", "/v1/query", &query).await.json()["ID"].take();
     let path = format!("/v1/query/{}", id.as_str().unwrap());
-    resolves(&pair.agent, "web-a.query.consul A", &["10.1.0.1"]).await;
-    resolves(&pair.agent, "web-c.query.consul A", &[]).await;
-    pair.resolves("web-b.query.consul A", &["10.1.0.2"]).await;
+    wait_for_records(&pair.agent, "web-a.query.consul A", &["10.1.0.1"]).await;
+    wait_for_records(&pair.agent, "web-c.query.consul A", &[]).await;
+    pair.wait_for_records("web-b.query.consul A", &["10.1.0.2"])
+        .await;
     assert_eq!(
-        pair.agent.ask("web-a.query.consul A").await.message.answers[0].ttl,
+        pair.agent
+            .query("web-a.query.consul A")
+            .await
+            .message
+            .answers[0]
+            .ttl,
         9
     );
     for (path, at, expected) in [
@@ -54,8 +60,8 @@ async fn an_agent_keeps_and_runs_prepared_queries() {
     }
     query["Service"]["Tags"] = json!(["!${name.suffix}"]);
     send("PUT", &path, &query).await;
-    resolves(&pair.agent, "web-a.query.consul A", &["10.1.0.2"]).await;
+    wait_for_records(&pair.agent, "web-a.query.consul A", &["10.1.0.2"]).await;
     send("DELETE", &path, &Value::Null).await;
     assert_eq!(pair.agent.get(&path).await.status, 404);
-    resolves(&pair.agent, "web-a.query.consul A", &[]).await;
+    wait_for_records(&pair.agent, "web-a.query.consul A", &[]).await;
 }

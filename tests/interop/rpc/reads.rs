@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use herald_client::dig;
 
-use super::{Pair, pair, resolves, within};
+use super::{Pair, pair, wait_for_records, wait_within};
 use crate::support::http::Reply;
 use crate::support::loopback;
 
@@ -38,8 +38,8 @@ async fn populated() -> Pair {
     });
     let registered = pair.agent.put("/v1/catalog/register", &body).await;
     assert_eq!((registered.status, registered.text().trim()), (200, "true"));
-    pair.counts("web", "passing", 2).await;
-    pair.counts("web", "", 3).await;
+    pair.wait_for_count("web", "passing", 2).await;
+    pair.wait_for_count("web", "", 3).await;
     pair
 }
 
@@ -56,7 +56,7 @@ fn ids(reply: &Reply) -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn health_is_the_same_in_all_the_ways_to_ask() {
+async fn health_endpoints_match_for_all_parameters() {
     let pair = populated().await;
     let all: &[&str] = &["web-1", "web-2", "web-3"];
     for (query, expected) in [
@@ -77,7 +77,9 @@ async fn health_is_the_same_in_all_the_ways_to_ask() {
         ("filter=Checks.Status%20==%20warning", &["web-3"]),
         ("dc=dc1", all),
     ] {
-        let reply = pair.agree(&format!("/v1/health/service/web?{query}")).await;
+        let reply = pair
+            .wait_for_same_response(&format!("/v1/health/service/web?{query}"))
+            .await;
         assert_eq!(reply.status, 200, "{query}: {}", reply.text());
         assert_eq!(ids(&reply), expected, "{query}");
     }
@@ -97,13 +99,17 @@ async fn health_is_the_same_in_all_the_ways_to_ask() {
         "/v1/health/state/warning?near=c",
         "/v1/health/state/critical",
     ] {
-        assert_eq!(pair.agree(path).await.status, 200, "{path}");
+        assert_eq!(
+            pair.wait_for_same_response(path).await.status,
+            200,
+            "{path}"
+        );
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
+async fn catalog_endpoints_match_for_all_parameters() {
     let pair = populated().await;
     for path in [
         "/v1/catalog/nodes",
@@ -129,7 +135,11 @@ async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
         "/v1/status/leader",
         "/v1/status/peers",
     ] {
-        assert_eq!(pair.agree(path).await.status, 200, "{path}");
+        assert_eq!(
+            pair.wait_for_same_response(path).await.status,
+            200,
+            "{path}"
+        );
     }
     let leader = pair.agent.get("/v1/status/leader").await.json();
     assert_eq!(leader, format!("{}:8300", loopback(1)));
@@ -163,7 +173,7 @@ async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn names_are_answered_alike() {
+async fn dns_answers_match() {
     let pair = populated().await;
     let instances: &[&str] = &["10.1.0.1", "10.1.0.2", "10.2.0.1"];
     let [_, second, third, _] = loopback(2).octets();
@@ -199,20 +209,22 @@ async fn names_are_answered_alike() {
         ("v9.web.service.consul SRV", &[]),
     ] {
         for agent in [&pair.server, &pair.agent] {
-            resolves(agent, question, expected).await;
+            wait_for_records(agent, question, expected).await;
         }
     }
     for question in ["web.service.consul ANY", "ext.node.consul ANY"] {
-        let answer = pair.agent.ask(question).await;
+        let answer = pair.agent.query(question).await;
         let records = answer.message.answers.iter();
-        let data: Vec<String> = records.map(|record| dig::data(&record.data)).collect();
+        let data: Vec<String> = records
+            .map(|record| dig::format_rdata(&record.data))
+            .collect();
         assert!(
             data.contains(&"10.2.0.1".to_owned()),
             "{question}: {data:?}"
         );
     }
     // SRV targets come with glue records.
-    let answer = pair.agent.ask("web.service.consul SRV").await;
+    let answer = pair.agent.query("web.service.consul SRV").await;
     let glue = answer.targets();
     let glue = glue.iter().filter_map(|target| answer.glue(target));
     let mut glue: Vec<String> = glue.map(|address| address.to_string()).collect();
@@ -222,24 +234,33 @@ async fn names_are_answered_alike() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn coordinates_are_the_same_and_sort_what_is_near() {
+async fn coordinates_match_and_near_sorts_by_them() {
     let pair = populated().await;
     let none = pair.agent.get("/v1/coordinate/node/none").await;
     assert_eq!(none.status, 404, "{}", none.text());
     // The agent sends its own within half a minute, and the server has one too.
     for node in ["c", "h"] {
         let path = format!("/v1/coordinate/node/{node}");
-        within(60, &format!("{node} has a coordinate"), async || {
+        wait_within(60, &format!("{node} has a coordinate"), async || {
             let known = pair.server.get(&path).await;
             known.status == 200 && known.json()[0]["Node"] == node
         })
         .await;
     }
-    let row = pair.agree("/v1/coordinate/node/c").await.json()[0].clone();
+    let row = pair
+        .wait_for_same_response("/v1/coordinate/node/c")
+        .await
+        .json()[0]
+        .clone();
     assert_eq!(row["Segment"], "");
     assert_eq!(row["Coord"]["Vec"].as_array().unwrap().len(), 8);
     assert!(row["Coord"]["Error"].as_f64().unwrap() > 0.0);
-    assert_eq!(pair.agree("/v1/coordinate/nodes").await.status, 200);
+    assert_eq!(
+        pair.wait_for_same_response("/v1/coordinate/nodes")
+            .await
+            .status,
+        200
+    );
     // A node without a coordinate sorts last, on either agent.
     let near = pair.agent.get("/v1/health/service/web?near=_agent").await;
     let rows = near.json();
@@ -250,7 +271,10 @@ async fn coordinates_are_the_same_and_sort_what_is_near() {
         .map(|row| &row["Node"]["Node"])
         .collect();
     assert_eq!(order, ["c", "c", "ext"]);
-    let near = pair.agree("/v1/catalog/nodes?near=c").await.json();
+    let near = pair
+        .wait_for_same_response("/v1/catalog/nodes?near=c")
+        .await
+        .json();
     assert_eq!(near[0]["Node"], "c");
     assert_eq!(near[2]["Node"], "ext");
 }

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 
-use super::{Pair, pair, within};
+use super::{Pair, pair, wait_within};
 use crate::support::loopback;
 use crate::support::peers::{self, Peer};
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_service_has_all_that_was_said_of_it() {
+async fn service_keeps_all_registered_fields() {
     let pair = pair().await;
     pair.register(json!({
         "ID": "web-1", "Name": "web", "Tags": ["v1", "primary"], "Meta": {"version": "1.2"},
@@ -21,7 +21,7 @@ async fn a_service_has_all_that_was_said_of_it() {
         "Check": {"CheckID": "web-ttl", "Name": "alive", "Notes": "says so itself", "TTL": "1h"}
     }))
     .await;
-    pair.counts("web", "", 1).await;
+    pair.wait_for_count("web", "", 1).await;
     let row = pair.server.get("/v1/health/service/web").await.json()[0].clone();
     let service = &row["Service"];
     for (key, expected) in [
@@ -76,43 +76,49 @@ async fn a_service_has_all_that_was_said_of_it() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn the_states_of_a_ttl_check_reach_the_names() {
+async fn ttl_check_states_reach_dns() {
     let pair = pair().await;
     pair.register(json!({
         "ID": "web-1", "Name": "web", "Tags": ["v1"], "Address": "10.1.0.1", "Port": 8080,
         "Weights": {"Passing": 3, "Warning": 2}, "Check": {"CheckID": "beat", "TTL": "1h"}
     }))
     .await;
-    pair.counts("web", "", 1).await;
-    pair.hides("web.service.consul A").await;
+    pair.wait_for_count("web", "", 1).await;
+    pair.wait_for_no_eligible_instances("web.service.consul A")
+        .await;
     let target = "0a010001.addr.dc1.consul.";
     let srv = |weight: u8| format!("1 {weight} 8080 {target}");
-    pair.tell("/v1/agent/check/pass/beat?note=fine").await;
-    pair.resolves("web.service.consul A", &["10.1.0.1"]).await;
-    pair.resolves("web.service.consul SRV", &[&srv(3)]).await;
-    pair.resolves("_web._v1.service.consul SRV", &[&srv(3)])
+    pair.put_ok("/v1/agent/check/pass/beat?note=fine").await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
         .await;
-    pair.resolves("v1.web.service.consul A", &["10.1.0.1"])
+    pair.wait_for_records("web.service.consul SRV", &[&srv(3)])
         .await;
-    pair.resolves("v2.web.service.consul A", &[]).await;
-    pair.resolves("c.node.consul A", &[&loopback(2).to_string()])
+    pair.wait_for_records("_web._v1.service.consul SRV", &[&srv(3)])
         .await;
-    output(&pair, "beat", "fine").await;
-    pair.tell("/v1/agent/check/warn/beat?note=slow").await;
-    pair.resolves("web.service.consul SRV", &[&srv(2)]).await;
-    output(&pair, "beat", "slow").await;
-    pair.counts("web", "passing", 0).await;
-    pair.tell("/v1/agent/check/fail/beat?note=down").await;
-    pair.hides("web.service.consul SRV").await;
-    output(&pair, "beat", "down").await;
-    pair.tell("/v1/agent/check/pass/beat").await;
-    pair.resolves("web.service.consul SRV", &[&srv(3)]).await;
-    pair.counts("web", "passing", 1).await;
+    pair.wait_for_records("v1.web.service.consul A", &["10.1.0.1"])
+        .await;
+    pair.wait_for_records("v2.web.service.consul A", &[]).await;
+    pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()])
+        .await;
+    wait_for_output(&pair, "beat", "fine").await;
+    pair.put_ok("/v1/agent/check/warn/beat?note=slow").await;
+    pair.wait_for_records("web.service.consul SRV", &[&srv(2)])
+        .await;
+    wait_for_output(&pair, "beat", "slow").await;
+    pair.wait_for_count("web", "passing", 0).await;
+    pair.put_ok("/v1/agent/check/fail/beat?note=down").await;
+    pair.wait_for_no_eligible_instances("web.service.consul SRV")
+        .await;
+    wait_for_output(&pair, "beat", "down").await;
+    pair.put_ok("/v1/agent/check/pass/beat").await;
+    pair.wait_for_records("web.service.consul SRV", &[&srv(3)])
+        .await;
+    pair.wait_for_count("web", "passing", 1).await;
 }
 
 /// Waits until the server has this output for one of the agent's checks.
-async fn output(pair: &Pair, check: &str, expected: &str) {
-    within(10, &format!("{check} says {expected}"), async || {
+async fn wait_for_output(pair: &Pair, check: &str, expected: &str) {
+    wait_within(10, &format!("{check} says {expected}"), async || {
         let checks = pair.server.get("/v1/health/node/c").await.json();
         let mut checks = checks.as_array().unwrap().iter();
         checks.any(|it| it["CheckID"] == check && it["Output"] == expected)
@@ -122,15 +128,15 @@ async fn output(pair: &Pair, check: &str, expected: &str) {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn the_results_of_an_http_check_reach_the_names() {
+async fn http_check_results_reach_dns() {
     let pair = pair().await;
     let healthy = Arc::new(AtomicBool::new(true));
-    let says = Arc::clone(&healthy);
+    let is_healthy = Arc::clone(&healthy);
     let peer = Peer::http(None, move |_| {
-        if says.load(Ordering::Relaxed) {
-            peers::answer("200 OK", "well")
+        if is_healthy.load(Ordering::Relaxed) {
+            peers::http_response("200 OK", "well")
         } else {
-            peers::answer("503 Service Unavailable", "ill")
+            peers::http_response("503 Service Unavailable", "ill")
         }
     })
     .await;
@@ -139,14 +145,17 @@ async fn the_results_of_an_http_check_reach_the_names() {
         "Check": {"HTTP": format!("http://{}/health", peer.address), "Interval": "1s"}
     }))
     .await;
-    pair.resolves("web.service.consul A", &["10.1.0.1"]).await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
+        .await;
     healthy.store(false, Ordering::Relaxed);
-    pair.hides("web.service.consul A").await;
+    pair.wait_for_no_eligible_instances("web.service.consul A")
+        .await;
     let checks = pair.server.get("/v1/health/checks/web").await.json();
     assert_eq!(checks[0]["CheckID"], "service:web");
     assert_eq!(checks[0]["Type"], "http");
     let output = checks[0]["Output"].as_str().unwrap();
     assert!(output.contains("503") && output.contains("ill"), "{output}");
     healthy.store(true, Ordering::Relaxed);
-    pair.resolves("web.service.consul A", &["10.1.0.1"]).await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
+        .await;
 }

@@ -73,14 +73,18 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     add_load(&mut table, &title, ">= 6 times Consul", &results, |it| {
         &it.writes
     });
-    let bar = ">= 4 times Consul";
-    add_load(&mut table, "reads/s on the leader", bar, &results, |it| {
-        &it.leader_reads
-    });
+    let target = ">= 4 times Consul";
+    add_load(
+        &mut table,
+        "reads/s on the leader",
+        target,
+        &results,
+        |it| &it.leader_reads,
+    );
     add_load(
         &mut table,
         "reads/s on a follower, `?stale`",
-        bar,
+        target,
         &results,
         |it| &it.stale_reads,
     );
@@ -89,28 +93,28 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let title = format!("wake-up among {keys} blocking queries, {at_leader} at the leader");
     table
         .latencies(title, &results, |it| &it.wakeups.latencies)
-        .bar("p99 <= 10 ms");
+        .target("p99 <= 10 ms");
     table
         .sum("… queries of other keys woken", &results, |it| {
-            it.wakeups.of_other_keys
+            it.wakeups.other_keys
         })
-        .bar("0");
+        .target("0");
     let title = format!(
         "bytes for each of {} keys, beyond name and value",
         options.memory_keys
     );
     table
         .median(title, &overheads, |bytes| *bytes)
-        .bar("<= 300");
-    let bar = "<= 0.25 times Consul";
+        .target("<= 300");
+    let target = "<= 0.25 times Consul";
     let title = format!("CPU of the leader for a list of {keys} keys, µs");
     table
         .median(title, &results, |it| it.lists.server_micros())
-        .bar(bar);
+        .target(target);
     let title = format!("CPU of the leader for a transaction of {OPERATIONS}, µs");
     table
         .median(title, &results, |it| it.transactions.server_micros())
-        .bar(bar);
+        .target(target);
     table.print();
     Ok(())
 }
@@ -118,11 +122,13 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 fn add_load(
     table: &mut Table,
     title: &str,
-    bar: &'static str,
+    target: &'static str,
     results: &[Samples<Sample>],
     load: fn(&Sample) -> &Throughput,
 ) {
-    table.median(title, results, |it| load(it).rate()).bar(bar);
+    table
+        .median(title, results, |it| load(it).rate())
+        .target(target);
     table.latencies("… latency", results, |it| &load(it).latencies);
     table.median("… CPU of the servers for each, µs", results, |it| {
         load(it).server_micros()

@@ -34,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 pub(super) struct Wakeups {
     /// From sending a write to the response for each watcher of its key.
     pub(super) latencies: Latencies,
-    pub(super) of_other_keys: usize,
+    pub(super) other_keys: usize,
 }
 
 /// Watches one key over its own connection.
@@ -101,7 +101,7 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
     tokio::select! {
         latencies = timeout(scaled(TIMEOUT), changes) => Ok(Wakeups {
             latencies: latencies.context("a change did not wake its watchers")??,
-            of_other_keys: woken.get(),
+            other_keys: woken.get(),
         }),
         ended = watchers.try_next() => bail!("a watcher has ended: {ended:?}"),
     }

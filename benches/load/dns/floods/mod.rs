@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use herald_base::clock::monotonic;
 
 use super::QUESTION;
-use super::generator::{Counts, Generator};
+use super::generator::{Generator, LoadStats};
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, size};
 use crate::daemon::number_after;
@@ -86,7 +86,7 @@ impl Tally {
 
 /// One period of the measured load.
 struct Phase {
-    counts: Counts,
+    counts: LoadStats,
     agent_cpu: Duration,
     elapsed: Duration,
     before: Counters,
@@ -173,7 +173,7 @@ async fn measure(
     time: Duration,
 ) -> Result<Phase> {
     let before = Counters::read(agent, generator).await?;
-    let (cpu, start, mut counts) = (agent.daemon.cpu_time()?, monotonic(), Counts::default());
+    let (cpu, start, mut counts) = (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
     generator.open_loop(rate, time, &mut counts)?;
     let (agent_cpu, elapsed) = (
         agent.daemon.cpu_time()?.saturating_sub(cpu),
@@ -225,8 +225,8 @@ impl Phase {
 fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
     let title = format!("UDP at half of saturation for {time:?}");
     let mut table = Table::new(title, ["no floods", "floods"]);
-    let mut row = |title: &str, bar, cell: fn(&Phase) -> String| {
-        table.row(title, phases.iter().map(cell)).bar(bar);
+    let mut row = |title: &str, target, cell: fn(&Phase) -> String| {
+        table.row(title, phases.iter().map(cell)).target(target);
     };
     row("queries/s", "", |it| {
         format!("{:.0}", per_second(it.counts.sent, it.elapsed))

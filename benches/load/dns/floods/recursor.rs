@@ -13,7 +13,7 @@ use crate::dns::generator::{connect, encode_query, rcode};
 use crate::time::scaled;
 
 /// How long to wait for the last responses. The agent gives up on its recursor after 2 s.
-const LAST_RESPONSE: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The RCODE that every query should get (RFC 1035 §4.1.1).
 const SERVFAIL: u8 = 2;
 
@@ -33,7 +33,7 @@ pub(super) fn flood(
         let outstanding = usize::saturating_sub(sent, answered.succeeded + answered.failed);
         if !stop.is_cancelled() {
             elapsed = start.elapsed();
-        } else if outstanding == 0 || start.elapsed() > elapsed + scaled(LAST_RESPONSE) {
+        } else if outstanding == 0 || start.elapsed() > elapsed + scaled(DRAIN_TIMEOUT) {
             answered.fail(outstanding, || "no response".to_owned());
             break;
         }

@@ -3,17 +3,17 @@
 
 use herald_types::Pattern;
 
-use super::field::{Part, Row, SelectorTarget};
+use super::field::{FieldPart, Row, SelectorTarget};
 use super::row::Value;
 use super::syntax::Expression;
 
 /// An expression whose conditions are bound to fields.
-pub(super) type Test = Expression<Box<Condition>>;
+pub(super) type Predicate = Expression<Box<Condition>>;
 
 /// One condition on one field.
 #[derive(Clone, Debug)]
 pub(super) struct Condition {
-    pub(super) selected: SelectorTarget,
+    pub(super) target: SelectorTarget,
     pub(super) comparison: Comparison,
     pub(super) negated: bool,
 }
@@ -21,46 +21,46 @@ pub(super) struct Condition {
 /// An operator with its value, converted to the field's type.
 #[derive(Clone, Debug)]
 pub(super) enum Comparison {
-    Text(Box<str>),
+    String(Box<str>),
     Number(i64),
-    Switch(bool),
+    Bool(bool),
     Matches(Pattern),
     In(Box<str>),
     Empty,
 }
 
-impl Test {
+impl Predicate {
     /// Returns whether `row` satisfies the predicate.
-    pub(super) fn holds<R: Row>(&self, row: &R) -> bool {
+    pub(super) fn evaluate<R: Row>(&self, row: &R) -> bool {
         match self {
-            Self::All(tests) => tests.iter().all(|test| test.holds(row)),
-            Self::Any(tests) => tests.iter().any(|test| test.holds(row)),
-            Self::Not(test) => !test.holds(row),
-            Self::Condition(condition) => condition.holds(row),
+            Self::All(predicates) => predicates.iter().all(|predicate| predicate.evaluate(row)),
+            Self::Any(predicates) => predicates.iter().any(|predicate| predicate.evaluate(row)),
+            Self::Not(predicate) => !predicate.evaluate(row),
+            Self::Condition(condition) => condition.evaluate(row),
         }
     }
 }
 
 impl Condition {
-    fn holds<R: Row>(&self, row: &R) -> bool {
-        let field = self.selected.field;
-        if self.selected.each {
+    fn evaluate<R: Row>(&self, row: &R) -> bool {
+        let field = self.target.field;
+        if self.target.repeated {
             // One matching check is enough, even for a negated condition.
-            return row.any_check(|check| self.holds_for(check.value(field)));
+            return row.any_check(|check| self.evaluate_value(check.value(field)));
         }
-        self.holds_for(row.value(field))
+        self.evaluate_value(row.value(field))
     }
 
-    fn holds_for(&self, value: Value<'_>) -> bool {
-        let found = self.selected.part.of_value(value);
+    fn evaluate_value(&self, value: Value<'_>) -> bool {
+        let found = self.target.part.extract(value);
         // A missing key equals nothing, so it satisfies every negated comparison.
-        found.is_some_and(|value| self.comparison.holds(&value)) != self.negated
+        found.is_some_and(|value| self.comparison.evaluate(&value)) != self.negated
     }
 }
 
-impl Part {
+impl FieldPart {
     /// Returns this part of `value`, or `None` if the key is missing.
-    fn of_value<'a>(&self, value: Value<'a>) -> Option<Value<'a>> {
+    fn extract<'a>(&self, value: Value<'a>) -> Option<Value<'a>> {
         match self {
             Self::Whole => Some(value),
             Self::Key(key) => match value {
@@ -73,10 +73,10 @@ impl Part {
                 let Value::Places(places) = value else {
                     return None;
                 };
-                let place = places.get(key)?;
+                let tagged = places.get(key)?;
                 Some(match self {
-                    Self::KeyPort(_) => Value::Number(place.port.into()),
-                    _ => (&place.address).into(),
+                    Self::KeyPort(_) => Value::Number(tagged.port.into()),
+                    _ => (&tagged.address).into(),
                 })
             }
         }
@@ -84,44 +84,42 @@ impl Part {
 }
 
 impl Comparison {
-    fn holds(&self, value: &Value<'_>) -> bool {
+    fn evaluate(&self, value: &Value<'_>) -> bool {
         match (self, value) {
-            (Self::Text(wanted), value) => text_of(value) == Some(wanted),
-            (Self::Number(wanted), Value::Number(number)) => wanted == number,
-            (Self::Switch(wanted), Value::Switch(switch)) => wanted == switch,
-            (Self::Matches(regex), value) => {
-                text_of(value).is_some_and(|text| regex.is_match(text))
-            }
-            (Self::In(wanted), value) => contains(value, wanted),
+            (Self::String(expected), value) => as_str(value) == Some(expected),
+            (Self::Number(expected), Value::Number(number)) => expected == number,
+            (Self::Bool(expected), Value::Switch(flag)) => expected == flag,
+            (Self::Matches(regex), value) => as_str(value).is_some_and(|text| regex.is_match(text)),
+            (Self::In(expected), value) => contains(value, expected),
             (Self::Empty, value) => is_empty(value),
-            (Self::Number(_) | Self::Switch(_), _) => false,
+            (Self::Number(_) | Self::Bool(_), _) => false,
         }
     }
 }
 
-fn text_of<'a>(value: &'a Value<'_>) -> Option<&'a str> {
+fn as_str<'a>(value: &'a Value<'_>) -> Option<&'a str> {
     match value {
         Value::Text(text) => Some(text),
-        Value::Short(short) => std::str::from_utf8(short.octets()).ok(),
+        Value::Short(short) => std::str::from_utf8(short.as_bytes()).ok(),
         _ => None,
     }
 }
 
-/// Returns whether `wanted` is an element of a list, a key of a map or a substring of a string.
-fn contains(value: &Value<'_>, wanted: &str) -> bool {
+/// Returns whether `expected` is an element of a list, a key of a map or a substring of a string.
+fn contains(value: &Value<'_>, expected: &str) -> bool {
     match value {
-        Value::Texts(texts) => texts.iter().any(|text| **text == *wanted),
-        Value::Meta(meta) => meta.get(wanted).is_some(),
-        Value::Tags(tags) => tags.contains_key(wanted),
-        Value::Addresses(addresses) => addresses.contains_key(wanted),
-        Value::Places(places) => places.contains_key(wanted),
-        value => text_of(value).is_some_and(|text| text.contains(wanted)),
+        Value::Texts(strings) => strings.iter().any(|text| **text == *expected),
+        Value::Meta(meta) => meta.get(expected).is_some(),
+        Value::Tags(tags) => tags.contains_key(expected),
+        Value::Addresses(addresses) => addresses.contains_key(expected),
+        Value::Places(places) => places.contains_key(expected),
+        value => as_str(value).is_some_and(|text| text.contains(expected)),
     }
 }
 
 fn is_empty(value: &Value<'_>) -> bool {
     match value {
-        Value::Texts(texts) => texts.is_empty(),
+        Value::Texts(strings) => strings.is_empty(),
         Value::Meta(meta) => meta.is_empty(),
         Value::Tags(tags) => tags.is_empty(),
         Value::Addresses(addresses) => addresses.is_empty(),

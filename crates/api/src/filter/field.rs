@@ -1,6 +1,6 @@
 //! The fields of each kind of row, and the selectors that name them.
 
-use herald_types::{ShortText, TaggedAddresses};
+use herald_types::{InlineString, TaggedAddresses};
 
 use super::row::{
     CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, Value, check_row,
@@ -8,7 +8,7 @@ use super::row::{
 use super::syntax::Selector;
 
 /// Stands in for the tagged addresses of a service that has none.
-static NO_PLACES: TaggedAddresses = TaggedAddresses::new();
+static NO_TAGGED_ADDRESSES: TaggedAddresses = TaggedAddresses::new();
 
 /// A row that a filter can be evaluated against.
 pub trait Row {
@@ -20,8 +20,8 @@ pub trait Row {
 
     /// Returns whether any check of the row satisfies the given test; `false` for a row without
     /// checks.
-    fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
-        let _ = holds;
+    fn any_check(&self, predicate: impl Fn(&CheckRow<'_>) -> bool) -> bool {
+        let _ = predicate;
         false
     }
 }
@@ -43,7 +43,7 @@ pub enum Field {
 
 /// The type of a field, which decides its operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FieldType {
     /// Supports `== != in contains matches`; `in` and `contains` search for a substring.
     Text,
     /// `== !=`
@@ -57,9 +57,9 @@ pub(super) enum Kind {
     Pairs,
     /// A map of addresses with ports. Like [`Kind::Pairs`], with `Address` and `Port` below each
     /// key.
-    Places,
+    AddressMap,
     /// One entry of that map. It has no operators; only its subfields can be compared.
-    Place,
+    AddressEntry,
     /// Supports `is empty`. A condition on a subfield is true if it is true for any element.
     List,
 }
@@ -91,8 +91,8 @@ macro_rules! fields {
         pub enum $fields { $($field),* }
 
         impl<'a> $type<'a> {
-            const COLUMNS: &'static [(&'static str, Field, Kind)] =
-                &[$(($name, Field::$kind($fields::$field), Kind::$holds)),*];
+            const COLUMNS: &'static [(&'static str, Field, FieldType)] =
+                &[$(($name, Field::$kind($fields::$field), FieldType::$holds)),*];
 
             /// Returns the value of `field`, borrowed from the catalog rather than from this row.
             fn value_of(&self, field: Field) -> Value<'a> {
@@ -116,7 +116,7 @@ macro_rules! fields {
 
 fields!(Node: NodeField of row: NodeRow {
     Id "ID": Text = match row.node.id {
-        Some(id) => Value::Short(ShortText::new(format_args!("{id}"))),
+        Some(id) => Value::Short(InlineString::new(format_args!("{id}"))),
         None => Value::Text(""),
     },
     Name "Node": Text = Value::Text(row.node.name.as_str()),
@@ -131,8 +131,8 @@ fields!(Service: ServiceField of row: ServiceRow {
     Name "Service": Text = Value::Text(row.0.name.as_str()),
     Tags "Tags": Texts = Value::Texts(&row.0.tags),
     Address "Address": Text = Value::from(&row.0.address),
-    TaggedAddresses "TaggedAddresses": Places =
-        Value::Places(row.0.tagged_addresses.as_deref().unwrap_or(&NO_PLACES)),
+    TaggedAddresses "TaggedAddresses": AddressMap =
+        Value::Places(row.0.tagged_addresses.as_deref().unwrap_or(&NO_TAGGED_ADDRESSES)),
     Meta "Meta": Pairs = Value::Meta(&row.0.meta),
     Port "Port": Number = Value::Number(row.0.port.into()),
     WeightPassing "Weights.Passing": Number = Value::Number(row.0.weights.passing.into()),
@@ -199,20 +199,20 @@ impl Row for HealthRow<'_> {
                 NodeRow { node, datacenter }.value_of(field)
             }
             Field::Checks => {
-                let mut of_node = self.node.node_checks();
-                let is_empty = self.instance.checks.is_empty() && of_node.next().is_none();
+                let mut node_checks = self.node.node_checks();
+                let is_empty = self.instance.checks.is_empty() && node_checks.next().is_none();
                 Value::List { is_empty }
             }
             _ => ServiceRow(&self.instance.service).value_of(field),
         }
     }
 
-    fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
+    fn any_check(&self, predicate: impl Fn(&CheckRow<'_>) -> bool) -> bool {
         let row = |check, owner| check_row(self.node, check, owner);
-        let mut of_node = self.node.node_checks();
-        let mut own = self.instance.checks.iter();
-        of_node.any(|entry| holds(&row(&entry.check, None)))
-            || own.any(|entry| holds(&row(&entry.check, Some(self.instance))))
+        let mut node_checks = self.node.node_checks();
+        let mut service_checks = self.instance.checks.iter();
+        node_checks.any(|entry| predicate(&row(&entry.check, None)))
+            || service_checks.any(|entry| predicate(&row(&entry.check, Some(self.instance))))
     }
 }
 
@@ -241,16 +241,16 @@ impl RowKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SelectorTarget {
     pub(super) field: Field,
-    pub(super) part: Part,
+    pub(super) part: FieldPart,
     /// The type of that part.
-    pub(super) kind: Kind,
+    pub(super) kind: FieldType,
     /// Whether the row has several such values, any of which may satisfy a condition.
-    pub(super) each: bool,
+    pub(super) repeated: bool,
 }
 
 /// The selected part of a field: all of it, or one map entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum FieldPart {
     Whole,
     /// The value with this key.
     Key(Box<str>),
@@ -263,7 +263,7 @@ pub(super) enum Part {
 impl SelectorTarget {
     /// Looks up `selector` in the given kind of row.
     pub(super) fn find(rows: RowKind, selector: &Selector) -> Option<Self> {
-        let checks = [("Checks", Field::Checks, Kind::List)];
+        let checks = [("Checks", Field::Checks, FieldType::List)];
         let columns = [
             NodeRow::COLUMNS,
             ServiceRow::COLUMNS,
@@ -278,18 +278,24 @@ impl SelectorTarget {
             // Whatever follows the field's name in the selector must be a map key or a subfield of
             // one.
             let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
-                (_, []) => (Part::Whole, kind),
-                (Kind::Pairs, &[key]) => (Part::Key(key.into()), Kind::Text),
-                (Kind::Places, &[key]) => (Part::Key(key.into()), Kind::Place),
-                (Kind::Places, &[key, "Address"]) => (Part::KeyAddress(key.into()), Kind::Text),
-                (Kind::Places, &[key, "Port"]) => (Part::KeyPort(key.into()), Kind::Number),
+                (_, []) => (FieldPart::Whole, kind),
+                (FieldType::Pairs, &[key]) => (FieldPart::Key(key.into()), FieldType::Text),
+                (FieldType::AddressMap, &[key]) => {
+                    (FieldPart::Key(key.into()), FieldType::AddressEntry)
+                }
+                (FieldType::AddressMap, &[key, "Address"]) => {
+                    (FieldPart::KeyAddress(key.into()), FieldType::Text)
+                }
+                (FieldType::AddressMap, &[key, "Port"]) => {
+                    (FieldPart::KeyPort(key.into()), FieldType::Number)
+                }
                 _ => return None,
             };
             Some(Self {
                 field,
                 part,
                 kind,
-                each: rows == RowKind::Health && matches!(field, Field::Check(_)),
+                repeated: rows == RowKind::Health && matches!(field, Field::Check(_)),
             })
         })
     }

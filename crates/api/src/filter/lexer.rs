@@ -16,11 +16,11 @@ pub struct Position {
 
 /// A syntax error: its position, and what was expected there.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}:{} ({}): {problem}", position.line, position.column, position.offset)]
+#[error("{}:{} ({}): {message}", position.line, position.column, position.offset)]
 pub struct SyntaxError {
     /// Where the error was found.
     pub position: Position,
-    problem: String,
+    message: String,
 }
 
 impl SyntaxError {
@@ -35,8 +35,8 @@ impl SyntaxError {
 
     /// Creates an error at `position` with a custom message.
     pub(super) fn other(position: Position, text: impl Into<String>) -> Self {
-        let problem = text.into();
-        Self { position, problem }
+        let message = text.into();
+        Self { position, message }
     }
 }
 
@@ -52,11 +52,11 @@ pub(super) enum Token {
     /// A number as written.
     Number(String),
     /// A quoted string, without its quotes.
-    Text(String),
+    Quoted(String),
     Equal,
     NotEqual,
-    Open,
-    Close,
+    LeftParen,
+    RightParen,
     /// A character that cannot start any token.
     Unknown,
     End,
@@ -85,18 +85,18 @@ impl<'a> Lexer<'a> {
     ///
     /// # Errors
     /// [`SyntaxError`] if a token is malformed.
-    pub(super) fn next(&mut self) -> Result<(Token, Position), SyntaxError> {
+    pub(super) fn next_token(&mut self) -> Result<(Token, Position), SyntaxError> {
         self.take_while(is_space);
         let start = self.position;
-        let Some(letter) = self.peek() else {
+        let Some(ch) = self.peek() else {
             return Ok((Token::End, start));
         };
-        let token = match letter {
-            '(' => self.single(Token::Open),
-            ')' => self.single(Token::Close),
-            '=' => self.sign(Token::Equal)?,
-            '!' => self.sign(Token::NotEqual)?,
-            '"' | '`' => Token::Text(self.text()?),
+        let token = match ch {
+            '(' => self.single_char(Token::LeftParen),
+            ')' => self.single_char(Token::RightParen),
+            '=' => self.equality_operator(Token::Equal)?,
+            '!' => self.equality_operator(Token::NotEqual)?,
+            '"' | '`' => Token::Quoted(self.string()?),
             '-' | '0'..='9' => Token::Number(self.number()?),
             'a'..='z' | 'A'..='Z' => self.path()?,
             _ => Token::Unknown,
@@ -104,13 +104,13 @@ impl<'a> Lexer<'a> {
         Ok((token, start))
     }
 
-    fn single(&mut self, token: Token) -> Token {
-        self.take();
+    fn single_char(&mut self, token: Token) -> Token {
+        self.bump();
         token
     }
 
-    fn sign(&mut self, token: Token) -> Result<Token, SyntaxError> {
-        self.take();
+    fn equality_operator(&mut self, token: Token) -> Result<Token, SyntaxError> {
+        self.bump();
         self.expect('=', &["\"=\""])?;
         Ok(token)
     }
@@ -121,7 +121,7 @@ impl<'a> Lexer<'a> {
         loop {
             match self.peek() {
                 Some('.') => {
-                    self.take();
+                    self.bump();
                     parts.push(self.word()?);
                 }
                 Some('[') => {
@@ -137,18 +137,18 @@ impl<'a> Lexer<'a> {
         if !self.peek().is_some_and(|first| first.is_ascii_alphabetic()) {
             return Err(SyntaxError::expected(self.position, &["[a-zA-Z]"]));
         }
-        let is_inner = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+        let is_inner = |ch: char| ch.is_ascii_alphanumeric() || ch == '_';
         Ok(self.take_while(is_inner))
     }
 
     /// Reads a bracketed key: `["key"]`.
     fn key(&mut self) -> Result<String, SyntaxError> {
-        self.take();
+        self.bump();
         self.take_while(is_space);
         if !matches!(self.peek(), Some('"' | '`')) {
             return Err(SyntaxError::expected(self.position, &["string"]));
         }
-        let key = self.text()?;
+        let key = self.string()?;
         self.take_while(is_space);
         self.expect(']', &["\"]\""])?;
         Ok(key)
@@ -159,7 +159,7 @@ impl<'a> Lexer<'a> {
     fn number(&mut self) -> Result<String, SyntaxError> {
         let mut number = String::new();
         if self.peek() == Some('-') {
-            number.extend(self.take());
+            number.extend(self.bump());
         }
         let digits = self.digits()?;
         if digits.len() > 1 && digits.starts_with('0') {
@@ -168,11 +168,11 @@ impl<'a> Lexer<'a> {
         }
         number.push_str(&digits);
         if self.peek() == Some('.') {
-            number.extend(self.take());
+            number.extend(self.bump());
             number.push_str(&self.digits()?);
         }
         match self.peek() {
-            Some(letter) if !is_space(letter) && letter != ')' => {
+            Some(ch) if !is_space(ch) && ch != ')' => {
                 let after = &["\")\"", "[ \\t\\r\\n]", "EOF"];
                 Err(SyntaxError::expected(self.position, after))
             }
@@ -181,7 +181,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn digits(&mut self) -> Result<String, SyntaxError> {
-        let digits = self.take_while(|letter| letter.is_ascii_digit());
+        let digits = self.take_while(|ch| ch.is_ascii_digit());
         if digits.is_empty() {
             return Err(SyntaxError::expected(self.position, &["[0-9]"]));
         }
@@ -189,25 +189,25 @@ impl<'a> Lexer<'a> {
     }
 
     /// Reads a string literal: raw between backticks, or with escapes between double quotes.
-    fn text(&mut self) -> Result<String, SyntaxError> {
+    fn string(&mut self) -> Result<String, SyntaxError> {
         let start = self.position;
-        let quote = self.take();
+        let quote = self.bump();
         let mut text = String::new();
         loop {
             let position = self.position;
-            match self.take() {
+            match self.bump() {
                 None => return Err(SyntaxError::other(start, "string has no closing quote")),
-                letter if letter == quote => return Ok(text),
-                Some('\\') if quote == Some('"') => text.push(self.escaped(position)?),
-                Some(letter) => text.push(letter),
+                ch if ch == quote => return Ok(text),
+                Some('\\') if quote == Some('"') => text.push(self.escape(position)?),
+                Some(ch) => text.push(ch),
             }
         }
     }
 
     /// Reads the escape whose backslash is at `position`.
-    fn escaped(&mut self, position: Position) -> Result<char, SyntaxError> {
-        let digits = match self.take() {
-            Some(letter @ ('"' | '\\')) => return Ok(letter),
+    fn escape(&mut self, position: Position) -> Result<char, SyntaxError> {
+        let digits = match self.bump() {
+            Some(ch @ ('"' | '\\')) => return Ok(ch),
             Some('a') => return Ok('\x07'),
             Some('b') => return Ok('\x08'),
             Some('f') => return Ok('\x0c'),
@@ -225,23 +225,23 @@ impl<'a> Lexer<'a> {
         };
         let mut code = 0_u32;
         for _ in 0..digits {
-            let digit = self.peek().and_then(|letter| letter.to_digit(16));
+            let digit = self.peek().and_then(|ch| ch.to_digit(16));
             let Some(digit) = digit else {
                 return Err(SyntaxError::expected(self.position, &["[0-9a-fA-F]"]));
             };
-            self.take();
+            self.bump();
             code = (code << 4) | digit;
         }
         // A byte escape of 0x80 or above would be only part of a UTF-8 character.
-        let whole = char::from_u32(code).filter(|_| digits > 2 || code < 0x80);
-        whole.ok_or_else(|| SyntaxError::other(position, "the escape is not a valid character"))
+        let decoded = char::from_u32(code).filter(|_| digits > 2 || code < 0x80);
+        decoded.ok_or_else(|| SyntaxError::other(position, "the escape is not a valid character"))
     }
 
-    fn expect(&mut self, letter: char, tokens: &'static [&'static str]) -> Result<(), SyntaxError> {
-        if self.peek() != Some(letter) {
+    fn expect(&mut self, ch: char, tokens: &'static [&'static str]) -> Result<(), SyntaxError> {
+        if self.peek() != Some(ch) {
             return Err(SyntaxError::expected(self.position, tokens));
         }
-        self.take();
+        self.bump();
         Ok(())
     }
 
@@ -249,27 +249,27 @@ impl<'a> Lexer<'a> {
         self.text.get(self.position.offset..)?.chars().next()
     }
 
-    fn take(&mut self) -> Option<char> {
-        let letter = self.peek()?;
-        if letter == '\n' {
+    fn bump(&mut self) -> Option<char> {
+        let ch = self.peek()?;
+        if ch == '\n' {
             self.position.line += 1;
             self.position.column = 1;
         } else {
             self.position.column += 1;
         }
-        self.position.offset += letter.len_utf8();
-        Some(letter)
+        self.position.offset += ch.len_utf8();
+        Some(ch)
     }
 
-    fn take_while(&mut self, holds: impl Fn(char) -> bool) -> String {
+    fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> String {
         let mut taken = String::new();
-        while self.peek().is_some_and(&holds) {
-            taken.extend(self.take());
+        while self.peek().is_some_and(&predicate) {
+            taken.extend(self.bump());
         }
         taken
     }
 }
 
-fn is_space(letter: char) -> bool {
-    matches!(letter, ' ' | '\t' | '\r' | '\n')
+fn is_space(ch: char) -> bool {
+    matches!(ch, ' ' | '\t' | '\r' | '\n')
 }

@@ -16,8 +16,8 @@
 //! Every operator except `==` is negated with `not`: `not in`, `is not empty`. Keywords are lower
 //! case and selectors are case-sensitive.
 //!
-//! **Invariant**: a parsed filter has at most [`CONDITIONS_MAX`] conditions, nested at most
-//! [`NESTING_MAX`] deep. At most [`EXPRESSIONS_MAX`] of them use a regular expression.
+//! **Invariant**: a parsed filter has at most [`MAX_CONDITIONS`] conditions, nested at most
+//! [`MAX_NESTING`] deep. At most [`MAX_REGEXES`] of them use a regular expression.
 //!
 //! **Invariant**: no input makes parsing panic or recurse without bound.
 
@@ -34,27 +34,27 @@ mod tests;
 
 use herald_types::PatternError;
 
-use self::evaluate::Test;
+use self::evaluate::Predicate;
 use self::lexer::SyntaxError;
 
 pub use self::field::{Row, RowKind};
 pub use self::row::{CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, check_row};
 
 /// Maximum length of a filter, in bytes.
-pub const OCTETS_MAX: usize = 8 * 1024;
+pub const MAX_FILTER_BYTES: usize = 8 * 1024;
 /// Maximum nesting depth of parentheses and `not`.
-pub const NESTING_MAX: usize = 64;
+pub const MAX_NESTING: usize = 64;
 /// Maximum number of conditions in one filter.
-pub const CONDITIONS_MAX: usize = 256;
+pub const MAX_CONDITIONS: usize = 256;
 /// Maximum number of regular expressions in one filter.
-pub const EXPRESSIONS_MAX: usize = 16;
+pub const MAX_REGEXES: usize = 16;
 
 /// An invalid filter. No state changed, and a retry fails the same way. The messages match
 /// Consul's, because clients display them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
     /// The filter is too long.
-    #[error("filter has {0} octets, at most {OCTETS_MAX} are allowed")]
+    #[error("filter has {0} octets, at most {MAX_FILTER_BYTES} are allowed")]
     Length(usize),
     /// The filter does not follow the grammar.
     #[error("{0}")]
@@ -82,18 +82,18 @@ pub enum FilterError {
     },
     /// The operand of `matches` is not a valid regular expression, or is too large.
     #[error("Failed to compile regular expression {0:?}: {1}")]
-    Expression(String, PatternError),
+    Regex(String, PatternError),
     /// Too many conditions use regular expressions.
-    #[error("filter has more than {EXPRESSIONS_MAX} regular expressions")]
-    Expressions,
+    #[error("filter has more than {MAX_REGEXES} regular expressions")]
+    TooManyRegexes,
 }
 
 /// A filter compiled for one kind of row.
 #[derive(Clone, Debug)]
 pub struct Filter {
     kind: RowKind,
-    test: Test,
-    costly: bool,
+    predicate: Predicate,
+    expensive: bool,
 }
 
 impl Filter {
@@ -104,7 +104,7 @@ impl Filter {
     /// [`FilterError`] if the filter is invalid or empty. Do not call this for a request without a
     /// filter.
     pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
-        if text.len() > OCTETS_MAX {
+        if text.len() > MAX_FILTER_BYTES {
             return Err(FilterError::Length(text.len()));
         }
         resolve::resolve(&parser::parse(text)?, kind)
@@ -112,13 +112,13 @@ impl Filter {
 
     /// Returns whether `row` passes the filter. Does not allocate, except for the cache that a
     /// regular expression reuses between rows.
-    pub fn takes<R: Row>(&self, row: &R) -> bool {
+    pub fn matches<R: Row>(&self, row: &R) -> bool {
         debug_assert_eq!(self.kind, R::KIND, "a filter is for rows of one kind");
-        self.test.holds(row)
+        self.predicate.evaluate(row)
     }
 
     /// Returns whether the filter is expensive to evaluate, that is, uses a regular expression.
-    pub fn is_costly(&self) -> bool {
-        self.costly
+    pub fn is_expensive(&self) -> bool {
+        self.expensive
     }
 }

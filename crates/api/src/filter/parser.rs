@@ -1,9 +1,9 @@
-//! A recursive-descent parser for filters: `not` binds tighter than `and`, and `and` tighter than
+//! A recursive-descent parser for filters: `parse_not` binds tighter than `and`, and `and` tighter than
 //! `or`.
 
 use super::lexer::{Lexer, Position, SyntaxError, Token};
 use super::syntax::{Condition, Expression, Operator, Selector};
-use super::{CONDITIONS_MAX, NESTING_MAX};
+use super::{MAX_CONDITIONS, MAX_NESTING};
 
 const SPACE: &str = "[ \\t\\r\\n]";
 /// The tokens that may follow a whole expression.
@@ -28,14 +28,14 @@ const AFTER_SELECTOR: &[&str] = &[
 /// [`SyntaxError`] if the filter violates the grammar or exceeds a limit.
 pub(super) fn parse(text: &str) -> Result<Expression, SyntaxError> {
     let mut lexer = Lexer::new(text);
-    let (token, position) = lexer.next()?;
+    let (token, position) = lexer.next_token()?;
     let mut parser = Parser {
         lexer,
         token,
         position,
         conditions: 0,
     };
-    let expression = parser.any(0)?;
+    let expression = parser.parse_or(0)?;
     match parser.token {
         Token::End => Ok(expression),
         _ => Err(SyntaxError::expected(parser.position, AFTER)),
@@ -51,43 +51,43 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn any(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
-        let mut parts = vec![self.all(depth)?];
-        while self.takes_word("or")? {
-            parts.push(self.all(depth)?);
+    fn parse_or(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+        let mut parts = vec![self.parse_and(depth)?];
+        while self.eat_word("or")? {
+            parts.push(self.parse_and(depth)?);
         }
         Ok(single_or(parts, Expression::Any))
     }
 
-    fn all(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
-        let mut parts = vec![self.not(depth)?];
-        while self.takes_word("and")? {
-            parts.push(self.not(depth)?);
+    fn parse_and(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+        let mut parts = vec![self.parse_not(depth)?];
+        while self.eat_word("and")? {
+            parts.push(self.parse_not(depth)?);
         }
         Ok(single_or(parts, Expression::All))
     }
 
-    fn not(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+    fn parse_not(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
         // Every recursive path passes through here, so this check bounds the stack depth.
-        if depth > NESTING_MAX {
-            let text = format!("nested more than {NESTING_MAX} deep");
+        if depth > MAX_NESTING {
+            let text = format!("nested more than {MAX_NESTING} deep");
             return Err(SyntaxError::other(self.position, text));
         }
         if self.is_word("not") {
             let word = self.advance()?;
             // `not` is a field name only if `==` or `!=` follows.
             if !matches!(self.token, Token::Equal | Token::NotEqual) {
-                return Ok(Expression::Not(Box::new(self.not(depth + 1)?)));
+                return Ok(Expression::Not(Box::new(self.parse_not(depth + 1)?)));
             }
-            return self.condition(word);
+            return self.parse_condition(word);
         }
-        if self.token != Token::Open {
-            let first = self.advance_from_operand()?;
-            return self.condition(first);
+        if self.token != Token::LeftParen {
+            let first = self.expect_operand()?;
+            return self.parse_condition(first);
         }
         self.advance()?;
-        let inner = self.any(depth + 1)?;
-        if self.token != Token::Close {
+        let inner = self.parse_or(depth + 1)?;
+        if self.token != Token::RightParen {
             return Err(SyntaxError::expected(self.position, AFTER_INSIDE));
         }
         self.advance()?;
@@ -95,43 +95,55 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of a condition whose first token is `first`.
-    fn condition(&mut self, first: Token) -> Result<Expression, SyntaxError> {
+    fn parse_condition(&mut self, first: Token) -> Result<Expression, SyntaxError> {
         self.conditions += 1;
-        if self.conditions > CONDITIONS_MAX {
-            let text = format!("more than {CONDITIONS_MAX} conditions");
+        if self.conditions > MAX_CONDITIONS {
+            let text = format!("more than {MAX_CONDITIONS} conditions");
             return Err(SyntaxError::other(self.position, text));
         }
         let condition = match first {
-            Token::Path { parts, indexed } => self.after_path(parts, indexed)?,
-            Token::Number(value) | Token::Text(value) => {
+            Token::Path { parts, indexed } => self.parse_after_path(parts, indexed)?,
+            Token::Number(value) | Token::Quoted(value) => {
                 let negated = self.negation_before("in")?;
-                self.in_selector(value, negated)?
+                self.parse_in_selector(value, negated)?
             }
             _ => return Err(SyntaxError::expected(self.position, START)),
         };
         Ok(Expression::Condition(condition))
     }
 
-    fn after_path(&mut self, parts: Vec<String>, indexed: bool) -> Result<Condition, SyntaxError> {
+    fn parse_after_path(
+        &mut self,
+        parts: Vec<String>,
+        indexed: bool,
+    ) -> Result<Condition, SyntaxError> {
         if matches!(self.token, Token::Equal | Token::NotEqual) {
             let negated = self.advance()? == Token::NotEqual;
-            return Ok(condition(parts, Operator::Equal(self.value()?), negated));
+            return Ok(condition(
+                parts,
+                Operator::Equal(self.parse_value()?),
+                negated,
+            ));
         }
-        if self.takes_word("is")? {
+        if self.eat_word("is")? {
             let negated = self.negation_before("empty")?;
             self.advance()?;
             return Ok(condition(parts, Operator::Empty, negated));
         }
-        let negated = self.takes_word("not")?;
+        let negated = self.eat_word("not")?;
         // Before `in`, the path is a bare value rather than a selector.
         if self.is_word("in") && !indexed {
-            return self.in_selector(parts.join("."), negated);
+            return self.parse_in_selector(parts.join("."), negated);
         }
-        if self.takes_word("contains")? {
-            return Ok(condition(parts, Operator::In(self.value()?), negated));
+        if self.eat_word("contains")? {
+            return Ok(condition(parts, Operator::In(self.parse_value()?), negated));
         }
-        if self.takes_word("matches")? {
-            return Ok(condition(parts, Operator::Matches(self.value()?), negated));
+        if self.eat_word("matches")? {
+            return Ok(condition(
+                parts,
+                Operator::Matches(self.parse_value()?),
+                negated,
+            ));
         }
         if negated {
             let words = &["\"contains\"", "\"in\"", "\"matches\""];
@@ -143,7 +155,7 @@ impl Parser<'_> {
     /// Consumes an optional `not` and checks that `word` follows. Returns whether `not` was
     /// present.
     fn negation_before(&mut self, word: &str) -> Result<bool, SyntaxError> {
-        let negated = self.takes_word("not")?;
+        let negated = self.eat_word("not")?;
         if self.is_word(word) {
             return Ok(negated);
         }
@@ -157,7 +169,11 @@ impl Parser<'_> {
     }
 
     /// Parses `in` and the selector after it.
-    fn in_selector(&mut self, value: String, negated: bool) -> Result<Condition, SyntaxError> {
+    fn parse_in_selector(
+        &mut self,
+        value: String,
+        negated: bool,
+    ) -> Result<Condition, SyntaxError> {
         self.advance()?;
         let start = self.position;
         match self.advance()? {
@@ -166,13 +182,13 @@ impl Parser<'_> {
         }
     }
 
-    fn value(&mut self) -> Result<String, SyntaxError> {
+    fn parse_value(&mut self) -> Result<String, SyntaxError> {
         let value = match &self.token {
             Token::Path {
                 parts,
                 indexed: false,
             } => parts.join("."),
-            Token::Number(value) | Token::Text(value) => value.clone(),
+            Token::Number(value) | Token::Quoted(value) => value.clone(),
             _ => return Err(SyntaxError::expected(self.position, VALUE)),
         };
         self.advance()?;
@@ -180,9 +196,9 @@ impl Parser<'_> {
     }
 
     /// Consumes the current token, which must be able to start a condition.
-    fn advance_from_operand(&mut self) -> Result<Token, SyntaxError> {
+    fn expect_operand(&mut self) -> Result<Token, SyntaxError> {
         match self.token {
-            Token::Path { .. } | Token::Number(_) | Token::Text(_) => self.advance(),
+            Token::Path { .. } | Token::Number(_) | Token::Quoted(_) => self.advance(),
             _ => Err(SyntaxError::expected(self.position, START)),
         }
     }
@@ -192,7 +208,7 @@ impl Parser<'_> {
     }
 
     /// Consumes `word` if it is next, and returns whether it was.
-    fn takes_word(&mut self, word: &str) -> Result<bool, SyntaxError> {
+    fn eat_word(&mut self, word: &str) -> Result<bool, SyntaxError> {
         let is_next = self.is_word(word);
         if is_next {
             self.advance()?;
@@ -202,7 +218,7 @@ impl Parser<'_> {
 
     /// Advances by one token and returns the consumed token.
     fn advance(&mut self) -> Result<Token, SyntaxError> {
-        let (token, position) = self.lexer.next()?;
+        let (token, position) = self.lexer.next_token()?;
         self.position = position;
         Ok(std::mem::replace(&mut self.token, token))
     }

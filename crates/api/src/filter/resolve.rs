@@ -4,50 +4,60 @@ use std::num::IntErrorKind;
 
 use herald_types::Pattern;
 
-use super::evaluate::{Comparison, Condition, Test};
-use super::field::{Kind, RowKind, SelectorTarget};
+use super::evaluate::{Comparison, Condition, Predicate};
+use super::field::{FieldType, RowKind, SelectorTarget};
 use super::syntax::{self, Expression, Operator};
-use super::{EXPRESSIONS_MAX, Filter, FilterError};
+use super::{Filter, FilterError, MAX_REGEXES};
 
 /// Type-checks each condition against the field that it selects.
 ///
 /// # Errors
 /// [`FilterError`] for the first condition that is invalid for this kind of row.
 pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Filter, FilterError> {
-    let expressions = 0;
-    let mut resolver = Resolver { kind, expressions };
-    let test = resolver.test(expression)?;
-    let costly = resolver.expressions > 0;
-    Ok(Filter { kind, test, costly })
+    let regex_count = 0;
+    let mut resolver = Resolver { kind, regex_count };
+    let predicate = resolver.resolve_expression(expression)?;
+    let expensive = resolver.regex_count > 0;
+    Ok(Filter {
+        kind,
+        predicate,
+        expensive,
+    })
 }
 
 struct Resolver {
     kind: RowKind,
     /// Number of regular expressions compiled so far.
-    expressions: usize,
+    regex_count: usize,
 }
 
 impl Resolver {
-    fn test(&mut self, expression: &Expression) -> Result<Test, FilterError> {
+    fn resolve_expression(&mut self, expression: &Expression) -> Result<Predicate, FilterError> {
         Ok(match expression {
-            Expression::All(parts) => Test::All(self.tests(parts)?),
-            Expression::Any(parts) => Test::Any(self.tests(parts)?),
-            Expression::Not(part) => Test::Not(Box::new(self.test(part)?)),
+            Expression::All(parts) => Predicate::All(self.resolve_all(parts)?),
+            Expression::Any(parts) => Predicate::Any(self.resolve_all(parts)?),
+            Expression::Not(part) => Predicate::Not(Box::new(self.resolve_expression(part)?)),
             Expression::Condition(condition) => {
-                Test::Condition(Box::new(self.condition(condition)?))
+                Predicate::Condition(Box::new(self.resolve_condition(condition)?))
             }
         })
     }
 
-    fn tests(&mut self, parts: &[Expression]) -> Result<Vec<Test>, FilterError> {
-        parts.iter().map(|part| self.test(part)).collect()
+    fn resolve_all(&mut self, parts: &[Expression]) -> Result<Vec<Predicate>, FilterError> {
+        parts
+            .iter()
+            .map(|part| self.resolve_expression(part))
+            .collect()
     }
 
-    fn condition(&mut self, condition: &syntax::Condition) -> Result<Condition, FilterError> {
+    fn resolve_condition(
+        &mut self,
+        condition: &syntax::Condition,
+    ) -> Result<Condition, FilterError> {
         let selector = || condition.selector.0.join(".");
-        let selected = SelectorTarget::find(self.kind, &condition.selector);
-        let selected = selected.ok_or_else(|| FilterError::Selector(selector()))?;
-        let unsuitable = || FilterError::Operator {
+        let target = SelectorTarget::find(self.kind, &condition.selector);
+        let target = target.ok_or_else(|| FilterError::Selector(selector()))?;
+        let invalid_operator = || FilterError::Operator {
             operator: condition.operator.name(condition.negated),
             selector: selector(),
         };
@@ -58,43 +68,45 @@ impl Resolver {
                 reason,
             })
         };
-        let comparison = match (&condition.operator, selected.kind) {
-            (Operator::Equal(value), Kind::Text) => Comparison::Text(value.as_str().into()),
-            (Operator::Equal(value), Kind::Number) => {
-                coerce(value, integer(value).map(Comparison::Number))?
+        let comparison = match (&condition.operator, target.kind) {
+            (Operator::Equal(value), FieldType::Text) => Comparison::String(value.as_str().into()),
+            (Operator::Equal(value), FieldType::Number) => {
+                coerce(value, parse_int(value).map(Comparison::Number))?
             }
-            (Operator::Equal(value), Kind::Switch) => {
-                coerce(value, switch(value).map(Comparison::Switch))?
+            (Operator::Equal(value), FieldType::Switch) => {
+                coerce(value, parse_bool(value).map(Comparison::Bool))?
             }
-            (Operator::Matches(expression), Kind::Text) => {
+            (Operator::Matches(expression), FieldType::Text) => {
                 Comparison::Matches(self.compile(expression)?)
             }
-            (Operator::In(value), Kind::Text | Kind::Texts | Kind::Pairs | Kind::Places) => {
-                Comparison::In(value.as_str().into())
-            }
-            (Operator::Empty, Kind::Texts | Kind::Pairs | Kind::Places | Kind::List) => {
-                Comparison::Empty
-            }
-            _ => return Err(unsuitable()),
+            (
+                Operator::In(value),
+                FieldType::Text | FieldType::Texts | FieldType::Pairs | FieldType::AddressMap,
+            ) => Comparison::In(value.as_str().into()),
+            (
+                Operator::Empty,
+                FieldType::Texts | FieldType::Pairs | FieldType::AddressMap | FieldType::List,
+            ) => Comparison::Empty,
+            _ => return Err(invalid_operator()),
         };
         Ok(Condition {
-            selected,
+            target,
             comparison,
             negated: condition.negated,
         })
     }
 
     fn compile(&mut self, expression: &str) -> Result<Pattern, FilterError> {
-        self.expressions += 1;
-        if self.expressions > EXPRESSIONS_MAX {
-            return Err(FilterError::Expressions);
+        self.regex_count += 1;
+        if self.regex_count > MAX_REGEXES {
+            return Err(FilterError::TooManyRegexes);
         }
-        Pattern::new(expression).map_err(|error| FilterError::Expression(expression.into(), error))
+        Pattern::new(expression).map_err(|error| FilterError::Regex(expression.into(), error))
     }
 }
 
 /// Parses an integer in Go's syntax, with an optional sign and base prefix.
-fn integer(text: &str) -> Result<i64, String> {
+fn parse_int(text: &str) -> Result<i64, String> {
     let (sign, digits) = match text.as_bytes().first() {
         Some(b'+' | b'-') => text.split_at(1),
         _ => ("", text),
@@ -121,7 +133,7 @@ fn integer(text: &str) -> Result<i64, String> {
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn switch(text: &str) -> Result<bool, String> {
+fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_types::{
-    Address, Check, Datacenter, Member, Meta, Node, Service, ShortText, TaggedAddresses,
+    Address, Check, Datacenter, InlineString, Member, Meta, Node, Service, TaggedAddresses,
 };
 
 /// The value of a field.
@@ -16,7 +16,7 @@ pub enum Value<'a> {
     Text(&'a str),
     /// An address or ID formatted inline. The longest is an IPv6 address with an embedded IPv4
     /// address.
-    Short(ShortText<45>),
+    Short(InlineString<45>),
     /// A number.
     Number(i64),
     /// A boolean.
@@ -44,8 +44,8 @@ impl<'a> From<&'a Address> for Value<'a> {
     fn from(address: &'a Address) -> Self {
         match address {
             Address::None => Self::Text(""),
-            Address::V4(ip) => Self::Short(ShortText::new(format_args!("{ip}"))),
-            Address::V6(ip) => Self::Short(ShortText::new(format_args!("{ip}"))),
+            Address::V4(ip) => Self::Short(InlineString::new(format_args!("{ip}"))),
+            Address::V6(ip) => Self::Short(InlineString::new(format_args!("{ip}"))),
             Address::Text(text) => Self::Text(text),
         }
     }

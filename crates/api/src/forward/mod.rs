@@ -12,12 +12,12 @@
 //!
 //! Source: calls observed from Consul agents.
 
-mod excerpt;
-mod picture;
+mod catalog_fetch;
 mod retries;
 mod servers;
 #[cfg(test)]
 mod tests;
+mod view_fetch;
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -26,11 +26,11 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-pub use self::excerpt::Excerpt;
-use self::retries::Retries;
-use self::servers::Reach;
+pub use self::catalog_fetch::CatalogSubset;
+use self::retries::RetryBudget;
+use self::servers::ServerPath;
 pub use self::servers::Servers;
-use super::error::is_lost_hop;
+use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
 use herald_base::clock;
@@ -42,38 +42,38 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a read in a remote datacenter, on top of a blocking query's wait.
 const WAN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after which a non-blocking remote read is also sent to a second server.
-const HEDGE: Duration = Duration::from_secs(1);
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying a read that a Consul server could not forward to its leader.
-const LOST_LEADER_PAUSE: Duration = Duration::from_millis(250);
+const LOST_LEADER_DELAY: Duration = Duration::from_millis(250);
 
 /// A client that forwards calls to the servers of one datacenter.
 #[derive(Clone, Debug)]
-pub(super) struct Remote {
+pub(super) struct Forwarder {
     pub(super) servers: Servers,
     config: Arc<Config>,
     /// The remote datacenter that views read from, if any.
-    viewed: Option<Datacenter>,
+    view_datacenter: Option<Datacenter>,
 }
 
-impl Remote {
+impl Forwarder {
     pub(super) fn new(servers: Servers, config: Arc<Config>) -> Self {
         Self {
             servers,
             config,
-            viewed: None,
+            view_datacenter: None,
         }
     }
 
     /// Makes this the source for the views of a remote datacenter.
-    pub(super) fn viewing(self, datacenter: Datacenter) -> Self {
+    pub(super) fn with_view_datacenter(self, datacenter: Datacenter) -> Self {
         Self {
-            viewed: Some(datacenter),
+            view_datacenter: Some(datacenter),
             ..self
         }
     }
 
     /// Returns the number of servers that can be called.
-    pub(super) fn known(&self) -> usize {
+    pub(super) fn server_count(&self) -> usize {
         self.servers.len()
     }
 
@@ -83,7 +83,7 @@ impl Remote {
     }
 
     /// Returns whether the servers may run Consul.
-    pub(super) fn asks_consul(&self) -> bool {
+    pub(super) fn has_consul_servers(&self) -> bool {
         self.servers.has_consul()
     }
 
@@ -96,20 +96,25 @@ impl Remote {
     ) -> Result<Vec<u8>, MethodError> {
         let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
         let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
-            Some(_) if is_stale => (&servers.waits, self.config.wait(context)),
-            Some(_) => (&servers.fresh_waits, self.config.wait(context)),
+            Some(_) if is_stale => (&servers.blocking_queries, self.config.wait_time(context)),
+            Some(_) => (
+                &servers.consistent_blocking_queries,
+                self.config.wait_time(context),
+            ),
             None => (&servers.calls, Duration::ZERO),
         };
-        let asked = servers.rotation.first();
-        let answer = self.ask(caller, context, wait, method, request).await?;
+        let target = servers.rotation.first();
+        let response = self
+            .send_hedged(caller, context, wait, method, request)
+            .await?;
         // A server without a leader sees no changes, so send the caller's next query elsewhere.
-        if let Some(server) = asked.filter(|_| is_stale && !wait.is_zero())
-            && servers.reach != Reach::Relayed
-            && decode::<QueryMeta<'_>>(&answer).is_ok_and(|meta| !meta.known_leader)
+        if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
+            && servers.path != ServerPath::Relayed
+            && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
         {
-            servers.rotation.failed(server);
+            servers.rotation.mark_failed(server);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends a read to one specific server, without failing over.
@@ -123,20 +128,20 @@ impl Remote {
         // Keep the wait short: if the caller gives up, the server still holds the call.
         let header = Header::new(
             context,
-            self.config.datacenter_of(context),
+            self.config.target_datacenter(context),
             Duration::from_secs(1),
         );
         let (request, deadline) = (
             with_header(request, &header)?,
             clock::now() + timeout(context, CALL_TIMEOUT),
         );
-        let answer = self
+        let response = self
             .servers
             .calls
             .pool()
             .call(server, method, &request, deadline)
             .await;
-        Ok(answer.map_err(CallerError::Call)?)
+        Ok(response.map_err(CallerError::Call)?)
     }
 
     /// Forwards a write.
@@ -146,15 +151,15 @@ impl Remote {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        let mut header = WriteHeader::new(context, self.config.datacenter_of(context));
-        header.has_crossed = self.servers.reach == Reach::Wan;
+        let mut header = WriteHeader::new(context, self.config.target_datacenter(context));
+        header.crossed_wan = self.servers.path == ServerPath::Wan;
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
         Ok(self.servers.calls.call(method, &request, deadline).await?)
     }
 
     /// Sends a read. In a remote datacenter, hedges with a second server if the first is slow.
-    async fn ask(
+    async fn send_hedged(
         &self,
         caller: &Caller,
         context: &RequestContext,
@@ -163,26 +168,26 @@ impl Remote {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let rotation = &self.servers.rotation;
-        let ask = |limit| self.ask_in_turn(caller, context, (wait, limit), method, request);
-        if self.servers.reach != Reach::Wan {
-            return ask(timeout(context, CALL_TIMEOUT)).await;
+        let send = |limit| self.send_with_retries(caller, context, (wait, limit), method, request);
+        if self.servers.path != ServerPath::Wan {
+            return send(timeout(context, CALL_TIMEOUT)).await;
         }
         let limit = timeout(context, WAN_READ_TIMEOUT);
         let Some(server) = rotation
             .first()
             .filter(|_| wait.is_zero() && rotation.len() > 1)
         else {
-            return Box::pin(ask(limit)).await;
+            return Box::pin(send(limit)).await;
         };
-        let (mut first, patience) = (Box::pin(ask(limit)), HEDGE.min(limit / 2));
-        if let Ok(answer) = tokio::time::timeout(patience, &mut first).await {
-            return answer;
+        let (mut first, budget) = (Box::pin(send(limit)), HEDGE_DELAY.min(limit / 2));
+        if let Ok(response) = tokio::time::timeout(budget, &mut first).await {
+            return response;
         }
         // Rotate the slow server away, so that the second attempt goes to another one.
-        rotation.failed(server);
-        let second = Box::pin(ask(limit.saturating_sub(patience)));
+        rotation.mark_failed(server);
+        let second = Box::pin(send(limit.saturating_sub(budget)));
         match select(first, second).await {
-            Either::Left((Ok(answer), _)) | Either::Right((Ok(answer), _)) => Ok(answer),
+            Either::Left((Ok(response), _)) | Either::Right((Ok(response), _)) => Ok(response),
             Either::Left((Err(error), other)) | Either::Right((Err(error), other)) => {
                 other.await.or(Err(error))
             }
@@ -190,7 +195,7 @@ impl Remote {
     }
 
     /// Sends a read, and retries on the next server whenever the connection breaks.
-    async fn ask_in_turn(
+    async fn send_with_retries(
         &self,
         caller: &Caller,
         context: &RequestContext,
@@ -203,41 +208,43 @@ impl Remote {
         let deadline = until + wait / 16 + limit;
         let request = || {
             // Each attempt gets the remainder of the wait.
-            let left = until.saturating_duration_since(clock::now());
-            let mut header = Header::new(context, self.config.datacenter_of(context), left);
-            header.shared.has_crossed = self.servers.reach == Reach::Wan;
+            let remaining = until.saturating_duration_since(clock::now());
+            let mut header =
+                Header::new(context, self.config.target_datacenter(context), remaining);
+            header.shared.crossed_wan = self.servers.path == ServerPath::Wan;
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
-        let (mut retries, mut patience) = (Retries::default(), limit);
+        let (mut retries, mut budget) = (RetryBudget::default(), limit);
         let servers = self.servers.len();
         loop {
             if context.consistency != Consistency::Stale {
                 self.servers.calls.ensure_reachable().await?;
             }
-            let (asked, sent) = (self.servers.rotation.first(), clock::now());
-            match caller.call_anew(method, &request, deadline).await {
+            let (target, sent) = (self.servers.rotation.first(), clock::now());
+            match caller.call_with(method, &request, deadline).await {
                 Err(CallerError::Call(CallError::Broken(error)))
-                    if retries.allow(servers, sent, clock::now()) && clock::now() < deadline =>
+                    if retries.should_retry(servers, sent, clock::now())
+                        && clock::now() < deadline =>
                 {
                     tracing::debug!("retrying {method}: {error}");
                 }
                 Err(CallerError::Call(CallError::Remote(text)))
-                    if self.servers.reach == Reach::Wan
-                        && is_lost_hop(&text)
-                        && !patience.is_zero()
-                        && clock::now() + LOST_LEADER_PAUSE < deadline =>
+                    if self.servers.path == ServerPath::Wan
+                        && is_forwarding_failure(&text)
+                        && !budget.is_zero()
+                        && clock::now() + LOST_LEADER_DELAY < deadline =>
                 {
-                    asked.inspect(|server| self.servers.rotation.failed(*server));
-                    patience = patience.saturating_sub(LOST_LEADER_PAUSE);
-                    tokio::time::sleep(LOST_LEADER_PAUSE).await;
+                    target.inspect(|server| self.servers.rotation.mark_failed(*server));
+                    budget = budget.saturating_sub(LOST_LEADER_DELAY);
+                    tokio::time::sleep(LOST_LEADER_DELAY).await;
                 }
-                answer => return Ok(answer?),
+                response => return Ok(response?),
             }
         }
     }
 }
 
 /// Returns the timeout of a call, excluding the wait of a blocking query.
-fn timeout(context: &RequestContext, most: Duration) -> Duration {
-    context.deadline.unwrap_or(most).min(most)
+fn timeout(context: &RequestContext, max: Duration) -> Duration {
+    context.deadline.unwrap_or(max).min(max)
 }

@@ -11,25 +11,25 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_rpc::{Blame, Caller, Pool, PoolConfig, Rotation};
+use herald_rpc::{Caller, Pool, PoolConfig, RotatePolicy, Rotation};
 use herald_types::{Consistency, Datacenter};
 
 /// Maximum number of concurrent blocking queries that keep views up to date.
-const FOLLOWS_MAX: usize = 1_024;
+const MAX_VIEW_WATCHES: usize = 1_024;
 /// The same limit for a client agent's views of all remote datacenters together.
-const RELAYED_FOLLOWS_MAX: usize = 2_000;
+const MAX_RELAYED_VIEW_WATCHES: usize = 2_000;
 /// Maximum number of blocking queries per remote server. A server accepts 4,096 streams on one mux.
-const WAN_WAITS_MAX: usize = 2_800;
+const MAX_WAN_BLOCKING_QUERIES: usize = 2_800;
 /// Timeout for connecting to a server in a remote datacenter.
 const WAN_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle time after which a remote server is pinged. The ping times out after twice this time.
 const WAN_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a datacenter counts as unreachable after a call has failed on all of its servers.
-const UNREACHABLE: Duration = Duration::from_secs(5);
+const UNREACHABLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How calls get from this agent to the state that answers them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum ServerPath {
     /// The servers are in this datacenter and hold the state.
     Local,
     /// The servers are in this datacenter and relay each call to another one.
@@ -41,34 +41,34 @@ pub(super) enum Reach {
 /// The servers that an agent calls. Clones share the server list and connections.
 #[derive(Clone, Debug)]
 pub struct Servers {
-    pub(super) reach: Reach,
+    pub(super) path: ServerPath,
     pub(super) rotation: Arc<Rotation>,
     /// For non-blocking calls.
     pub(super) calls: Caller,
     /// For blocking queries, which hold their permits for a long time.
-    pub(super) waits: Caller,
+    pub(super) blocking_queries: Caller,
     /// For blocking queries that are not stale. Shares the same permits.
-    pub(super) fresh_waits: Caller,
+    pub(super) consistent_blocking_queries: Caller,
     /// For the blocking queries that keep views up to date. There can be very many, and they must
     /// not delay clients' queries.
-    pub(super) follows: Caller,
+    pub(super) view_watches: Caller,
     /// The earliest time to send a heartbeat, or `None` if the servers do not support them.
     pub(super) heartbeats_from: Arc<ArcSwapOption<Instant>>,
     has_consul: Arc<AtomicBool>,
     /// The last read that failed on all servers.
-    failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
+    last_failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
 }
 
 impl Servers {
     /// Creates an empty server list; see [`Servers::set`].
     pub fn new(config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         let pool = Pool::new(config.clone(), metrics, tasks);
-        Self::on(&pool, Arc::default(), Reach::Local)
+        Self::with_pool(&pool, Arc::default(), ServerPath::Local)
     }
 
     /// Creates an empty server list for a remote datacenter, with timeouts that detect an
     /// unresponsive server within seconds.
-    pub fn of_datacenter(
+    pub fn for_datacenter(
         datacenter: &Datacenter,
         config: &PoolConfig,
         metrics: &Metrics,
@@ -78,11 +78,11 @@ impl Servers {
         config.tls = config.tls.map(|tls| tls.for_datacenter(datacenter));
         config.dial_timeout = WAN_DIAL_TIMEOUT;
         config.mux.ping_interval = WAN_PING_INTERVAL;
-        config.mux.answer_timeout = 2 * WAN_PING_INTERVAL;
-        Self::on(
+        config.mux.peer_timeout = 2 * WAN_PING_INTERVAL;
+        Self::with_pool(
             &Pool::new(config, metrics, tasks),
             Arc::default(),
-            Reach::Wan,
+            ServerPath::Wan,
         )
     }
 
@@ -91,34 +91,48 @@ impl Servers {
     pub(crate) fn as_relays(&self) -> Self {
         Self {
             has_consul: Arc::clone(&self.has_consul),
-            ..Self::on(
+            ..Self::with_pool(
                 self.calls.pool(),
                 Arc::clone(&self.rotation),
-                Reach::Relayed,
+                ServerPath::Relayed,
             )
         }
     }
 
     /// Builds the callers on one pool. They share one mux per server, because servers limit
     /// connections per address.
-    fn on(pool: &Pool, rotation: Arc<Rotation>, reach: Reach) -> Self {
-        let usual = pool.streams_max();
-        let (blame, waits_max, follows_max) = match reach {
-            Reach::Local => (Blame::Any, usual, FOLLOWS_MAX),
-            Reach::Relayed => (Blame::Connection, usual, RELAYED_FOLLOWS_MAX),
-            Reach::Wan => (Blame::NoRefusal, WAN_WAITS_MAX, FOLLOWS_MAX),
+    fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath) -> Self {
+        let default_limit = pool.max_streams();
+        let (blame, max_waits, max_follows) = match path {
+            ServerPath::Local => (RotatePolicy::AnyError, default_limit, MAX_VIEW_WATCHES),
+            ServerPath::Relayed => (
+                RotatePolicy::ConnectionErrors,
+                default_limit,
+                MAX_RELAYED_VIEW_WATCHES,
+            ),
+            ServerPath::Wan => (
+                RotatePolicy::ExceptRejections,
+                MAX_WAN_BLOCKING_QUERIES,
+                MAX_VIEW_WATCHES,
+            ),
         };
-        let caller = |places| Caller::new(pool.with_places(places), Arc::clone(&rotation), blame);
-        let waits = caller(waits_max);
+        let caller = |permits| {
+            Caller::new(
+                pool.with_separate_limit(permits),
+                Arc::clone(&rotation),
+                blame,
+            )
+        };
+        let blocking_queries = caller(max_waits);
         Self {
-            reach,
-            calls: caller(usual),
-            fresh_waits: waits.blocking(),
-            waits,
-            follows: caller(follows_max),
+            path,
+            calls: caller(default_limit),
+            consistent_blocking_queries: blocking_queries.blocking(),
+            blocking_queries,
+            view_watches: caller(max_follows),
             heartbeats_from: Arc::default(),
             has_consul: Arc::default(),
-            failure: Arc::default(),
+            last_failure: Arc::default(),
             rotation,
         }
     }
@@ -127,14 +141,14 @@ impl Servers {
     /// failed one. Failed servers of a remote datacenter are still tried last, because gossip takes
     /// up to a minute to notice their return.
     pub fn set(&self, servers: &[SocketAddr], failed: &[SocketAddr]) {
-        if self.reach == Reach::Wan {
+        if self.path == ServerPath::Wan {
             self.rotation.set(&[servers, failed].concat());
-            self.rotation.put_last(failed);
+            self.rotation.move_to_back(failed);
         } else {
             self.rotation.set(servers);
         }
         for server in failed {
-            self.calls.give_up(*server);
+            self.calls.evict(*server);
         }
     }
 
@@ -150,19 +164,21 @@ impl Servers {
     }
 
     /// Records that a read with this consistency failed on all servers.
-    pub(crate) fn note_failure(&self, consistency: Consistency) {
-        self.failure.store(Some((clock::now(), consistency).into()));
+    pub(crate) fn record_failure(&self, consistency: Consistency) {
+        self.last_failure
+            .store(Some((clock::now(), consistency).into()));
     }
 
     /// Returns whether a comparable read failed recently. Servers without a leader still answer
     /// stale reads.
-    pub(crate) fn has_just_failed(&self, consistency: Consistency) -> bool {
-        self.failure
+    pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
+        self.last_failure
             .load()
             .as_deref()
             .is_some_and(|&(time, failed)| {
-                let is_alike = failed == Consistency::Stale || consistency != Consistency::Stale;
-                is_alike && clock::now() < time + UNREACHABLE
+                let is_comparable =
+                    failed == Consistency::Stale || consistency != Consistency::Stale;
+                is_comparable && clock::now() < time + UNREACHABLE_PERIOD
             })
     }
 
@@ -178,7 +194,7 @@ impl Servers {
 
     /// Starts a task that returns to the preferred server every few minutes, so that agents stay
     /// balanced across servers.
-    pub fn keep_spread(&self, tasks: &Tasks) {
-        self.calls.keep_spread(tasks);
+    pub fn start_rebalancing(&self, tasks: &Tasks) {
+        self.calls.spawn_rebalancer(tasks);
     }
 }

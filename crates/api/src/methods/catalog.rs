@@ -7,7 +7,7 @@ use herald_store::State;
 use herald_store::catalog::{NodeEntry, WatchKey};
 use herald_types::{Address, Datacenter};
 
-use super::select::{OneNode, OneService, all_instances};
+use super::select::{NodeSelector, ServiceSelector, all_instances};
 use crate::MethodError;
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
 use crate::method::{Lookup, Read};
@@ -24,10 +24,10 @@ pub struct ListDatacenters;
 
 impl Lookup for ListDatacenters {
     const METHOD: &'static str = "Catalog.ListDatacenters";
-    const HAS_DATACENTER: bool = false;
+    const ROUTED_BY_DATACENTER: bool = false;
     type Reply = Vec<String>;
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         server
             .datacenters()
             .iter()
@@ -48,7 +48,7 @@ impl Read for ListNodes {
 
     fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
         let selection = Selection::new(&request.options, RowKind::Node)?
-            .on_nodes(request.node_meta.as_ref(), &request.source);
+            .with_node_options(request.node_meta.as_ref(), &request.source);
         Ok(Self(selection))
     }
 
@@ -56,8 +56,8 @@ impl Read for ListNodes {
         vec![WatchKey::Nodes]
     }
 
-    fn size(&self, state: &State) -> usize {
-        self.0.weigh(state.catalog.node_count())
+    fn estimated_rows(&self, state: &State) -> usize {
+        self.0.estimate_cost(state.catalog.node_count())
     }
 
     fn rows<'a>(
@@ -67,9 +67,9 @@ impl Read for ListNodes {
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let nodes = state.catalog.nodes().filter(|entry| {
             let node = &entry.node;
-            self.0.takes_node(node) && self.0.takes_row(&NodeRow { node, datacenter })
+            self.0.matches_node(node) && self.0.matches_row(&NodeRow { node, datacenter })
         });
-        let nodes = self.0.in_order(state, nodes, |entry| entry);
+        let nodes = self.0.sort_by_distance(state, nodes, |entry| entry);
         nodes.map(|entry| Node::new(entry, datacenter))
     }
 }
@@ -90,12 +90,12 @@ impl Read for ListServices {
 
     fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
         let selection = Selection::new(&request.options, RowKind::Catalog)?
-            .on_nodes(request.node_meta.as_ref(), &request.source);
+            .with_node_options(request.node_meta.as_ref(), &request.source);
         Ok(Self(selection))
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        self.0.keys_of_services()
+        self.0.service_list_watch_keys()
     }
 
     fn rows<'a>(
@@ -103,8 +103,8 @@ impl Read for ListServices {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let services: Vec<(_, Vec<_>)> = if self.0.looks_at_instances() {
-            let services = self.0.tags_of_matches(state, datacenter).into_iter();
+        let services: Vec<(_, Vec<_>)> = if self.0.depends_on_instances() {
+            let services = self.0.matching_service_tags(state, datacenter).into_iter();
             services
                 .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
                 .collect()
@@ -117,11 +117,14 @@ impl Read for ListServices {
                 .map(|entry| (entry.name.as_str().into(), owned(entry.tags())))
                 .collect()
         };
-        std::iter::once(Map(state.catalog.turned(services.into_iter()).collect()))
+        std::iter::once(Map(state
+            .catalog
+            .rotate_tags(services.into_iter())
+            .collect()))
     }
 
     /// Consul 1.8 ignores the filter of this method.
-    fn consul_cannot_select(&self) -> bool {
+    fn needs_full_catalog_from_consul(&self) -> bool {
         self.0.filter.is_some()
     }
 }
@@ -144,7 +147,7 @@ impl Read for ServiceList {
         vec![WatchKey::Services]
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         state.catalog.service_count()
     }
 
@@ -162,7 +165,7 @@ impl Read for ServiceList {
 /// Lists the instances of a service, or all instances that have a given address.
 #[derive(Debug)]
 pub struct ServiceNodes {
-    service: OneService,
+    service: ServiceSelector,
     address: Option<Address>,
 }
 
@@ -175,8 +178,8 @@ impl Read for ServiceNodes {
     fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
         let address = Some(&request.service_address).filter(|text| !text.is_empty());
         let service = match address {
-            Some(_) => OneService::unnamed(request, RowKind::Catalog)?,
-            None => OneService::new(request, RowKind::Catalog)?,
+            Some(_) => ServiceSelector::with_optional_name(request, RowKind::Catalog)?,
+            None => ServiceSelector::new(request, RowKind::Catalog)?,
         };
         let address = address
             .filter(|_| !service.in_mesh)
@@ -188,14 +191,14 @@ impl Read for ServiceNodes {
         if self.address.is_some() {
             return vec![WatchKey::Services, WatchKey::Nodes];
         }
-        let key = self.service.key(WatchKey::ServiceInstances);
-        self.service.selection.keys(key)
+        let key = self.service.watch_key(WatchKey::ServiceInstances);
+        self.service.selection.watch_keys(key)
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         match self.address {
             Some(_) => usize::MAX,
-            None => self.service.size(state),
+            None => self.service.estimated_rows(state),
         }
     }
 
@@ -217,16 +220,16 @@ impl Read for ServiceNodes {
                 node: NodeRow { node, datacenter },
                 service: ServiceRow(&instance.service),
             };
-            selection.takes_instance(node, instance) && selection.takes_row(&row)
+            selection.matches_instance(node, instance) && selection.matches_row(&row)
         });
-        let rows = selection.in_order(state, rows, |(node, _)| node);
+        let rows = selection.sort_by_distance(state, rows, |(node, _)| node);
         rows.map(|(node, instance)| ServiceNode::new(node, instance, datacenter))
     }
 }
 
 /// Returns a node with its services by ID, or nil.
 #[derive(Debug)]
-pub struct NodeServices(OneNode);
+pub struct NodeServices(NodeSelector);
 
 impl Read for NodeServices {
     const METHOD: &'static str = "Catalog.NodeServices";
@@ -236,15 +239,15 @@ impl Read for NodeServices {
     type Row<'a> = wire::NodeServices<'a>;
 
     fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
-        OneNode::new(request).map(Self)
+        NodeSelector::new(request).map(Self)
     }
 
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         self.0.scopes(state)
     }
 
-    fn size(&self, state: &State) -> usize {
-        self.0.size(state)
+    fn estimated_rows(&self, state: &State) -> usize {
+        self.0.estimated_rows(state)
     }
 
     fn rows<'a>(
@@ -264,7 +267,7 @@ impl Read for NodeServices {
 
 /// Returns a node with a list of its services. Both are nil if the node does not exist.
 #[derive(Debug)]
-pub struct NodeServiceList(OneNode);
+pub struct NodeServiceList(NodeSelector);
 
 impl Read for NodeServiceList {
     const METHOD: &'static str = "Catalog.NodeServiceList";
@@ -274,15 +277,15 @@ impl Read for NodeServiceList {
     type Row<'a> = wire::NodeServiceList<'a>;
 
     fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
-        OneNode::new(request).map(Self)
+        NodeSelector::new(request).map(Self)
     }
 
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         self.0.scopes(state)
     }
 
-    fn size(&self, state: &State) -> usize {
-        self.0.size(state)
+    fn estimated_rows(&self, state: &State) -> usize {
+        self.0.estimated_rows(state)
     }
 
     fn rows<'a>(
@@ -317,7 +320,7 @@ impl Read for GatewayServices {
         vec![WatchKey::Services]
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         0
     }
 
@@ -331,6 +334,6 @@ fn services_on<'a>(
     selection: &Selection,
 ) -> impl Iterator<Item = NodeService<'a>> {
     let instances = entry.instances();
-    let shown = instances.filter(|it| selection.takes_row(&ServiceRow(&it.service)));
-    shown.map(|instance| NodeService::new(instance))
+    let selected = instances.filter(|it| selection.matches_row(&ServiceRow(&it.service)));
+    selected.map(|instance| NodeService::new(instance))
 }

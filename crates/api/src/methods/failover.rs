@@ -10,9 +10,9 @@ use herald_types::{Consistency, Datacenter, Failover, RequestContext};
 
 use crate::method::{Read, Row};
 use crate::methods::health::ServiceNodes;
-use crate::methods::redact::reads_service;
+use crate::methods::redact::can_read_service;
 use crate::wire::{DatacenterRequest, ServiceRequest, Text, record};
-use crate::{Api, Grants, HealthFilter, MethodError};
+use crate::{Api, HealthFilter, MethodError, TokenPermissions};
 
 /// Timeout for one datacenter, the same as in DNS.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,22 +39,26 @@ impl<'a> FailoverRecord<'a> {
 }
 
 impl Row for FailoverRecord<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_service(grants, &self.name)
+    fn redact(&mut self, grants: &dyn TokenPermissions) -> bool {
+        can_read_service(grants, &self.name)
     }
 }
 
 impl Api {
     /// Sets `answered_by` of each record to the first datacenter that reports an eligible instance
     /// within a second.
-    pub async fn find_answering(&self, caller: &RequestContext, names: &mut [FailoverRecord<'_>]) {
+    pub async fn resolve_failover_targets(
+        &self,
+        caller: &RequestContext,
+        names: &mut [FailoverRecord<'_>],
+    ) {
         let mut searches = Vec::new();
         for name in names {
             searches.push(async move {
                 let datacenters = name.datacenters.split(',').filter_map(|it| it.parse().ok());
                 let mut reads = Vec::new();
                 for datacenter in datacenters.collect::<Vec<Datacenter>>() {
-                    reads.push(self.if_it_answers(caller, &name.name, datacenter));
+                    reads.push(self.probe_datacenter(caller, &name.name, datacenter));
                 }
                 let first = join_all(reads).await.into_iter().flatten().next();
                 name.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
@@ -64,7 +68,7 @@ impl Api {
     }
 
     /// Returns `datacenter` if it has an instance of `service` that DNS would return.
-    async fn if_it_answers(
+    async fn probe_datacenter(
         &self,
         caller: &RequestContext,
         service: &str,
@@ -82,8 +86,8 @@ impl Api {
             health_filter: HealthFilter::NotCritical as i64,
             ..ServiceRequest::default()
         };
-        let answer = self.read::<ServiceNodes>(&context, &request).await.ok()?;
-        let has_instance = answer.encode_now(|mut rows| rows.next().is_some()).ok()?;
+        let response = self.read::<ServiceNodes>(&context, &request).await.ok()?;
+        let has_instance = response.encode_now(|mut rows| rows.next().is_some()).ok()?;
         has_instance.then_some(datacenter)
     }
 }
@@ -103,10 +107,10 @@ impl Read for List {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![Failovers::below("")]
+        vec![Failovers::prefix_scope("")]
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         state.failovers.count()
     }
 
@@ -115,6 +119,6 @@ impl Read for List {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.failovers.in_force().map(FailoverRecord::new)
+        state.failovers.enabled().map(FailoverRecord::new)
     }
 }

@@ -10,17 +10,17 @@ use std::time::Duration;
 use herald_base::metrics::Metrics;
 use herald_base::msgpack::{Reader, Writer};
 use herald_base::task::Tasks;
-use herald_gossip::admission::Open;
+use herald_gossip::admission::AdmitAll;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::{self, Pool, Scope};
-use herald_gossip::serf::{self, Own};
+use herald_gossip::serf::{self, LocalNode};
 use herald_gossip::{swim, wire};
 use herald_raft as raft;
 use herald_rpc::{Call, CallResult, Service as _};
 use herald_store::open_server;
 use herald_types::{Index, RequestContext};
 
-use super::Methods;
+use super::RpcService;
 use crate::wire::{Decode, Encode};
 use crate::{Api, Config};
 
@@ -29,29 +29,30 @@ const SERVER: &str = "127.0.0.81:27300";
 
 /// A server named `rsrv` in `dc1`.
 pub(super) struct Fixture {
-    pub(super) methods: Methods,
+    pub(super) methods: RpcService,
     /// Keeps the pools' tasks alive.
     tasks: Tasks,
 }
 
 impl Fixture {
     pub(super) async fn new() -> Self {
-        Self::of_datacenter("dc1").await
+        Self::in_datacenter("dc1").await
     }
 
     /// Creates the same server in another datacenter.
-    pub(super) async fn of_datacenter(datacenter: &str) -> Self {
+    pub(super) async fn in_datacenter(datacenter: &str) -> Self {
         let (writer, reader) = open_server();
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
-        let proposer = raft::alone_at(SERVER.parse().unwrap(), writer, &metrics, &tasks).await;
+        let proposer =
+            raft::start_single_node_at(SERVER.parse().unwrap(), writer, &metrics, &tasks).await;
         let config = Config::new(datacenter.parse().unwrap(), SERVER.parse().unwrap());
         let membership = Membership {
             lan: pool(Scope::Lan, "rsrv", Ipv4Addr::LOCALHOST, &tasks),
             wan: Some(pool(Scope::Wan, "rsrv.dc1", Ipv4Addr::LOCALHOST, &tasks)),
         };
-        let api = Api::new(config, reader, proposer).in_pools(Some(membership.clone()));
+        let api = Api::new(config, reader, proposer).with_gossip(Some(membership.clone()));
         Self {
-            methods: Methods::new(api, membership),
+            methods: RpcService::new(api, membership),
             tasks,
         }
     }
@@ -71,12 +72,12 @@ impl Fixture {
     }
 
     /// Adds an agent at `ip` whose name is already taken, and waits until the pool has rejected it.
-    pub(super) async fn with_namesake(self, name: &str, ip: Ipv4Addr) -> Self {
+    pub(super) async fn with_conflicting_agent(self, name: &str, ip: Ipv4Addr) -> Self {
         let lan = &self.methods.membership.lan;
         let agent = pool(Scope::Lan, name, ip, &self.tasks);
         let target = lan.address().to_string().parse().unwrap();
         agent.join(&[target], false).await;
-        while !lan.refuses(name, ip.into()) {
+        while !lan.rejected_name_claim(name, ip.into()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         self
@@ -110,8 +111,8 @@ impl Fixture {
     }
 
     /// Encodes `request` and calls a method. Panics if the call fails.
-    pub(super) async fn ask(&self, method: &str, request: &impl Encode) -> Vec<u8> {
-        let answer = self.call(method, &written(request)).await;
+    pub(super) async fn call_ok(&self, method: &str, request: &impl Encode) -> Vec<u8> {
+        let answer = self.call(method, &to_msgpack(request)).await;
         answer.unwrap_or_else(|fault| panic!("{method}: {fault}"))
     }
 
@@ -124,20 +125,20 @@ impl Fixture {
 
 fn pool(scope: Scope, name: &str, ip: Ipv4Addr, tasks: &Tasks) -> Pool {
     let bind = SocketAddr::from((ip, 0));
-    let config = pool::Config {
+    let config = pool::GossipPoolConfig {
         scope,
         bind,
-        own: Own {
+        own: LocalNode {
             name: name.into(),
             address: bind,
             tags: BTreeMap::from([("dc".to_owned(), "dc1".to_owned())]),
         },
-        swim: swim::Config {
+        swim: swim::SwimConfig {
             gossip_interval: Duration::from_millis(20),
-            ..swim::Config::lan()
+            ..swim::SwimConfig::lan()
         },
-        serf: serf::Config::default(),
-        wire: wire::Settings {
+        serf: serf::SerfConfig::default(),
+        wire: wire::WireSettings {
             label: Arc::from([]),
             compress: true,
             verify_incoming: true,
@@ -147,24 +148,24 @@ fn pool(scope: Scope, name: &str, ip: Ipv4Addr, tasks: &Tasks) -> Pool {
         keyring_file: None,
         snapshot: None,
         rejoin_after_leave: false,
-        allowed: Vec::new(),
-        streams_max: 16,
+        allowed_networks: Vec::new(),
+        max_streams: 16,
     };
-    Pool::start(config, Arc::new(Open), &Metrics::new(), tasks).unwrap()
+    Pool::start(config, Arc::new(AdmitAll), &Metrics::new(), tasks).unwrap()
 }
 
-pub(super) fn written(value: &impl Encode) -> Vec<u8> {
+pub(super) fn to_msgpack(value: &impl Encode) -> Vec<u8> {
     let mut out = Vec::new();
     value.write(&mut Writer::old(&mut out));
     out
 }
 
-pub(super) fn read<'a, T: Decode<'a>>(octets: &'a [u8]) -> T {
-    T::read(&mut Reader::new(octets)).unwrap()
+pub(super) fn from_msgpack<'a, T: Decode<'a>>(bytes: &'a [u8]) -> T {
+    T::read(&mut Reader::new(bytes)).unwrap()
 }
 
 /// A recorded call.
-pub(super) struct Recorded {
+pub(super) struct RecordedCall {
     /// The call's sequence number.
     pub(super) sequence: u64,
     pub(super) method: String,
@@ -173,16 +174,16 @@ pub(super) struct Recorded {
     pub(super) error: String,
     pub(super) response: Vec<u8>,
     /// Whether the server had ACLs enabled.
-    pub(super) guarded: bool,
+    pub(super) acl_enabled: bool,
     /// Whether a real agent sent it; those write every field, in order.
     pub(super) canonical: bool,
 }
 
 /// Loads the calls of a recording in `tests/vectors/rpc`, skipping snapshot connections.
-pub(super) fn recorded(file: &str) -> Vec<Recorded> {
+pub(super) fn recorded_calls(file: &str) -> Vec<RecordedCall> {
     let entries = entries(file).into_iter();
     let calls = entries.filter(|entry| !text(entry, "method").starts_with("SNAPSHOT"));
-    calls.map(|entry| Recorded::of(&entry)).collect()
+    calls.map(|entry| RecordedCall::from_json(&entry)).collect()
 }
 
 /// Loads the snapshot connections of a recording as request and response, without the protocol
@@ -192,8 +193,8 @@ pub(super) fn recorded_snapshots(file: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let snapshots = entries.filter(|entry| text(entry, "method").starts_with("SNAPSHOT"));
     let pair = |entry| {
         (
-            octets(&entry, "request_hex")[1..].to_owned(),
-            octets(&entry, "response_hex"),
+            hex_field(&entry, "request_hex")[1..].to_owned(),
+            hex_field(&entry, "response_hex"),
         )
     };
     snapshots.map(pair).collect()
@@ -209,27 +210,27 @@ fn text<'a>(entry: &'a serde_json::Value, name: &str) -> &'a str {
     entry[name].as_str().unwrap_or_default()
 }
 
-fn octets(entry: &serde_json::Value, name: &str) -> Vec<u8> {
+fn hex_field(entry: &serde_json::Value, name: &str) -> Vec<u8> {
     let hex = text(entry, name).as_bytes();
     data_encoding::HEXLOWER.decode(hex).unwrap()
 }
 
-impl Recorded {
-    fn of(entry: &serde_json::Value) -> Self {
-        let body = |octets: Vec<u8>| {
-            let mut reader = Reader::new(&octets);
+impl RecordedCall {
+    fn from_json(entry: &serde_json::Value) -> Self {
+        let body = |bytes: Vec<u8>| {
+            let mut reader = Reader::new(&bytes);
             reader.skip().unwrap();
-            reader.rest().to_owned()
+            reader.remaining().to_owned()
         };
         let header = &entry["decoded"]["response_header"];
         let error = &entry["decoded"]["response_header"]["Error"];
         Self {
             sequence: header["Seq"].as_u64().unwrap(),
             method: text(entry, "method").to_owned(),
-            request: body(octets(entry, "request_hex")),
+            request: body(hex_field(entry, "request_hex")),
             error: error.as_str().unwrap().to_owned(),
-            response: body(octets(entry, "response_hex")),
-            guarded: text(entry, "source").contains("ACL on"),
+            response: body(hex_field(entry, "response_hex")),
+            acl_enabled: text(entry, "source").contains("ACL on"),
             canonical: text(entry, "source").starts_with("agent")
                 && !text(entry, "source").contains("test client"),
         }

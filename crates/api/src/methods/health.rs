@@ -5,21 +5,21 @@ use herald_store::State;
 use herald_store::catalog::{CheckEntry, NodeEntry, WatchKey};
 use herald_types::{Datacenter, NodeName, Status, StatusError};
 
-use super::select::{OneService, node_name};
+use super::select::{ServiceSelector, node_name};
 use crate::MethodError;
 use crate::filter::{HealthRow, RowKind, check_row};
 use crate::method::Read;
-use crate::selection::{HealthFilter, Selection, hides_doubted};
+use crate::selection::{HealthFilter, Selection, should_hide_unreachable};
 use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
 
 /// Lists the instances of a service with their nodes and checks.
 #[derive(Debug)]
 pub struct ServiceNodes {
-    service: OneService,
+    service: ServiceSelector,
     /// Whether the caller is a herald agent. If so, instances on unreachable nodes are returned
     /// with a mark, and each instance with the time of its fault. Other callers get those instances
     /// only if no other instance is passing.
-    marks_doubted: bool,
+    marks_unreachable: bool,
 }
 
 impl Read for ServiceNodes {
@@ -29,20 +29,20 @@ impl Read for ServiceNodes {
     type Row<'a> = CheckServiceNode<'a>;
 
     fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
-        let mut service = OneService::new(request, RowKind::Health)?;
-        service.selection.health = HealthFilter::numbered(request.health_filter);
+        let mut service = ServiceSelector::new(request, RowKind::Health)?;
+        service.selection.health = HealthFilter::from_wire(request.health_filter);
         Ok(Self {
             service,
-            marks_doubted: request.doubted,
+            marks_unreachable: request.include_unreachable,
         })
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![self.service.key(WatchKey::ServiceHealth)]
+        vec![self.service.watch_key(WatchKey::ServiceHealth)]
     }
 
-    fn size(&self, state: &State) -> usize {
-        self.service.size(state)
+    fn estimated_rows(&self, state: &State) -> usize {
+        self.service.estimated_rows(state)
     }
 
     fn rows<'a>(
@@ -58,17 +58,17 @@ impl Read for ServiceNodes {
                     instance,
                     datacenter,
                 };
-                selection.takes_healthy(node, instance) && selection.takes_row(&row)
+                selection.matches_with_health(node, instance) && selection.matches_row(&row)
             })
         };
-        let hides = !self.marks_doubted && hides_doubted(state, rows());
-        let shown = rows().filter(move |(node, _)| !(hides && node.doubted));
-        let shown = selection.in_order(state, shown, |(node, _)| node);
-        shown.map(|(node, instance)| {
+        let hides = !self.marks_unreachable && should_hide_unreachable(state, rows());
+        let visible = rows().filter(move |(node, _)| !(hides && node.unreachable));
+        let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
+        visible.map(|(node, instance)| {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
-            if self.marks_doubted {
-                row.doubted = node.doubted;
-                if let Some(fault) = node.fault_of(instance) {
+            if self.marks_unreachable {
+                row.unreachable = node.unreachable;
+                if let Some(fault) = node.worst_check_of(instance) {
                     let checks = row.checks.iter_mut().flatten();
                     let same = checks.filter(|check| check.id == fault.check.id.as_str());
                     same.for_each(|check| check.since = fault.since.0);
@@ -79,8 +79,8 @@ impl Read for ServiceNodes {
     }
 
     /// Consul's servers filter by health only since 1.19.
-    fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
-        self.service.selection.health.takes(row.status())
+    fn retain_forwarded(&self, row: &CheckServiceNode<'_>) -> bool {
+        self.service.selection.health.accepts(row.status())
     }
 }
 
@@ -109,10 +109,10 @@ impl Read for NodeChecks {
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         let entry = self.name.as_ref().and_then(|name| state.catalog.node(name));
         self.selection
-            .weigh(entry.map_or(0, |entry| entry.checks().count()))
+            .estimate_cost(entry.map_or(0, |entry| entry.checks().count()))
     }
 
     fn rows<'a>(
@@ -128,7 +128,7 @@ impl Read for NodeChecks {
 
 /// Lists the checks of a service's instances, ordered by node and ID.
 #[derive(Debug)]
-pub struct ServiceChecks(OneService);
+pub struct ServiceChecks(ServiceSelector);
 
 impl Read for ServiceChecks {
     const METHOD: &'static str = "Health.ServiceChecks";
@@ -137,15 +137,17 @@ impl Read for ServiceChecks {
     type Row<'a> = HealthCheck<'a>;
 
     fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
-        OneService::new(request, RowKind::Check).map(Self)
+        ServiceSelector::new(request, RowKind::Check).map(Self)
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        self.0.selection.keys(self.0.key(WatchKey::ServiceChecks))
+        self.0
+            .selection
+            .watch_keys(self.0.watch_key(WatchKey::ServiceChecks))
     }
 
-    fn size(&self, state: &State) -> usize {
-        self.0.size(state)
+    fn estimated_rows(&self, state: &State) -> usize {
+        self.0.estimated_rows(state)
     }
 
     fn rows<'a>(
@@ -183,15 +185,15 @@ impl Read for ChecksInState {
                 text => text.parse().map(Some),
             },
             selection: Selection::new(&request.options, RowKind::Check)?
-                .on_nodes(request.node_meta.as_ref(), &request.source),
+                .with_node_options(request.node_meta.as_ref(), &request.source),
         })
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        self.selection.keys(WatchKey::Checks)
+        self.selection.watch_keys(WatchKey::Checks)
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         if self.status.is_err() { 0 } else { usize::MAX }
     }
 
@@ -217,9 +219,9 @@ fn select<'a>(
 ) -> impl Iterator<Item = HealthCheck<'a>> {
     let rows = checks.map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)));
     let rows = rows.filter(|(node, entry, owner)| {
-        selection.takes_node(&node.node)
-            && selection.takes_row(&check_row(node, &entry.check, *owner))
+        selection.matches_node(&node.node)
+            && selection.matches_row(&check_row(node, &entry.check, *owner))
     });
-    let rows = selection.in_order(state, rows, |(node, ..)| node);
+    let rows = selection.sort_by_distance(state, rows, |(node, ..)| node);
     rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
 }

@@ -3,7 +3,6 @@
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
-mod absent;
 pub mod catalog;
 pub mod console;
 pub mod coordinate;
@@ -21,6 +20,7 @@ mod select;
 pub mod session;
 pub mod status;
 pub mod txn;
+mod unsupported;
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -29,11 +29,11 @@ use herald_rpc::{BoxFuture, Call, CallResult, Service};
 use herald_types::NodeName;
 
 use super::Api;
-use super::rpc::{Method, Methods, lookup, read, write};
+use super::rpc::{MethodEntry, RpcService, lookup, read, write};
 use super::wire::{HEARTBEAT, KEYRING_OPERATION};
 
 /// All methods. Add new ones here.
-const METHODS: &[Method] = &[
+const METHODS: &[MethodEntry] = &[
     write::<register::Register>(),
     write::<register::Deregister>(),
     lookup::<catalog::ListDatacenters>(),
@@ -50,7 +50,7 @@ const METHODS: &[Method] = &[
     read::<health::ChecksInState>(),
     write::<coordinate::Update>(),
     read::<coordinate::ListNodes>(),
-    read::<coordinate::OfNode>(),
+    read::<coordinate::GetNode>(),
     lookup::<coordinate::ListDatacenters>(),
     write::<kv::Apply>(),
     read::<kv::Get>(),
@@ -61,7 +61,7 @@ const METHODS: &[Method] = &[
     write::<session::TimeLeft>(),
     read::<session::Get>(),
     read::<session::List>(),
-    read::<session::OfNode>(),
+    read::<session::NodeSessions>(),
     write::<txn::Apply>(),
     write::<txn::ReadOnly>(),
     read::<failover::List>(),
@@ -105,19 +105,19 @@ pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &
     session::start(api, metrics, tasks);
 }
 
-impl Service for Methods {
+impl Service for RpcService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         match METHODS.iter().find(|(name, _)| *name == call.method) {
             Some((_, serve)) => serve(self, call),
             None => Box::pin(async move {
-                let answer = secondary::answer(self, call).await;
-                answer.unwrap_or_else(|| absent::answer(call.method, METHODS))
+                let response = secondary::handle(self, call).await;
+                response.unwrap_or_else(|| unsupported::reject(call.method, METHODS))
             }),
         }
     }
 
     fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        Box::pin(async move { absent::snapshot(self, request) })
+        Box::pin(async move { unsupported::snapshot(self, request) })
     }
 }
 
@@ -125,7 +125,7 @@ impl Service for Methods {
 #[cfg(fuzzing)]
 pub mod fuzz {
     use super::{catalog, coordinate, health, internal, kv, query, register, session, txn};
-    use crate::wire::{Decode as _, Encode as _, answer_field, decode, encode};
+    use crate::wire::{Decode as _, Encode as _, decode, encode, response_field};
     use crate::{Read, Write};
     use herald_base::msgpack::Writer;
 

@@ -1,18 +1,18 @@
 //! Redacts catalog rows by the caller's permissions, and translates their addresses for other
 //! datacenters.
 
-use herald_types::wan_tag;
+use herald_types::find_wan_address;
 
 use crate::method::Row;
 use crate::wire::{
     CheckServiceNode, HealthCheck, Map, Named, Node, NodeInfo, NodeService, NodeServiceList,
     NodeServices, ServiceAddress, ServiceNode, Text,
 };
-use crate::{Grants, Resource};
+use crate::{Resource, TokenPermissions};
 
 impl Row for Node<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_node(grants, &self.node)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_node(permissions, &self.node)
     }
 
     fn translate(&mut self) {
@@ -21,14 +21,14 @@ impl Row for Node<'_> {
 }
 
 impl Row for Named<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_service(grants, &self.name)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_service(permissions, &self.name)
     }
 }
 
 impl Row for NodeService<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_service(grants, &self.service)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_service(permissions, &self.service)
     }
 
     fn translate(&mut self) {
@@ -41,8 +41,8 @@ impl Row for NodeService<'_> {
 }
 
 impl Row for ServiceNode<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_node(grants, &self.node) && reads_service(grants, &self.service_name)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_node(permissions, &self.node) && can_read_service(permissions, &self.service_name)
     }
 
     fn translate(&mut self) {
@@ -53,15 +53,15 @@ impl Row for ServiceNode<'_> {
 }
 
 impl Row for HealthCheck<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_node(grants, &self.node)
-            && (self.service_id.is_empty() || reads_service(grants, &self.service_name))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_node(permissions, &self.node)
+            && (self.service_id.is_empty() || can_read_service(permissions, &self.service_name))
     }
 }
 
 impl Row for CheckServiceNode<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        self.node.redact(grants) && self.service.redact(grants)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        self.node.redact(permissions) && self.service.redact(permissions)
     }
 
     fn translate(&mut self) {
@@ -72,18 +72,19 @@ impl Row for CheckServiceNode<'_> {
 
 /// Services with their tags.
 impl Row for Map<'_, Vec<Text<'_>>> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        self.0.retain(|(name, _)| reads_service(grants, name));
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        self.0
+            .retain(|(name, _)| can_read_service(permissions, name));
         true
     }
 }
 
 impl Row for NodeServices<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         if let Some(Map(services)) = &mut self.services {
-            services.retain_mut(|(_, service)| service.redact(grants));
+            services.retain_mut(|(_, service)| service.redact(permissions));
         }
-        self.node.redact(grants)
+        self.node.redact(permissions)
     }
 
     fn translate(&mut self) {
@@ -95,12 +96,12 @@ impl Row for NodeServices<'_> {
 }
 
 impl Row for NodeServiceList<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        if !self.node.redact(grants) {
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        if !self.node.redact(permissions) {
             // A hidden node must be indistinguishable from a missing one.
             *self = Self::default();
         }
-        self.services.redact(grants)
+        self.services.redact(permissions)
     }
 
     fn translate(&mut self) {
@@ -110,14 +111,16 @@ impl Row for NodeServiceList<'_> {
 }
 
 impl Row for NodeInfo<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_node(grants, &self.node) && self.services.redact(grants) && self.checks.redact(grants)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_node(permissions, &self.node)
+            && self.services.redact(permissions)
+            && self.checks.redact(permissions)
     }
 }
 
 impl<T: Row> Row for Option<T> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        self.as_mut().is_none_or(|row| row.redact(grants))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        self.as_mut().is_none_or(|row| row.redact(permissions))
     }
 
     fn translate(&mut self) {
@@ -126,8 +129,8 @@ impl<T: Row> Row for Option<T> {
 }
 
 impl<T: Row> Row for Vec<T> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        self.retain_mut(|row| row.redact(grants));
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        self.retain_mut(|row| row.redact(permissions));
         true
     }
 
@@ -137,7 +140,7 @@ impl<T: Row> Row for Vec<T> {
 }
 
 fn translate_node<'a>(address: &mut Text<'a>, tagged: Option<&Map<'a, Text<'a>>>) {
-    if let Some(wan) = wan_tag(|tag| find(tagged, tag).filter(|it| !it.is_empty())) {
+    if let Some(wan) = find_wan_address(|tag| find(tagged, tag).filter(|it| !it.is_empty())) {
         address.clone_from(wan);
     }
 }
@@ -147,7 +150,7 @@ fn translate_service<'a>(
     port: &mut i64,
     tagged: Option<&Map<'a, ServiceAddress<'a>>>,
 ) {
-    let Some(wan) = wan_tag(|tag| find(tagged, tag)) else {
+    let Some(wan) = find_wan_address(|tag| find(tagged, tag)) else {
         return;
     };
     if !wan.address.is_empty() {
@@ -159,14 +162,14 @@ fn translate_service<'a>(
 }
 
 fn find<'m, T>(map: Option<&'m Map<'_, T>>, key: &str) -> Option<&'m T> {
-    let pair = map?.0.iter().find(|(have, _)| have == key);
+    let pair = map?.0.iter().find(|(name, _)| name == key);
     pair.map(|(_, value)| value)
 }
 
-pub(super) fn reads_node(grants: &dyn Grants, name: &str) -> bool {
-    grants.allow(Resource::NODE.read(name))
+pub(super) fn can_read_node(permissions: &dyn TokenPermissions, name: &str) -> bool {
+    permissions.allows(Resource::NODE.read(name))
 }
 
-pub(super) fn reads_service(grants: &dyn Grants, name: &str) -> bool {
-    grants.allow(Resource::SERVICE.read(name))
+pub(super) fn can_read_service(permissions: &dyn TokenPermissions, name: &str) -> bool {
+    permissions.allows(Resource::SERVICE.read(name))
 }

@@ -8,7 +8,7 @@ use herald_base::msgpack::Writer;
 use herald_rpc::{Call, CallResult};
 use herald_types::{Consistency, RequestContext};
 
-use crate::rpc::{Methods, token};
+use crate::rpc::{RpcService, token};
 use crate::wire::{QueryMeta, encode, with_header};
 use crate::{MethodError, Resource};
 
@@ -27,7 +27,7 @@ const LISTS: [(&str, Option<&str>); 7] = [
 ];
 
 /// Handles a replication call from a secondary. Returns `None` for any other call.
-pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResult> {
+pub(super) async fn handle(methods: &RpcService, call: Call<'_>) -> Option<CallResult> {
     if call.method == APPLY {
         let context = RequestContext {
             token: token(call),
@@ -42,7 +42,7 @@ pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResu
     // Replication uses stale reads. Any other read comes from a user, who should learn that the
     // feature is unsupported.
     let context = methods.context(call).ok()?;
-    if context.consistency != Consistency::Stale || methods.api.is_foreign(&context) {
+    if context.consistency != Consistency::Stale || methods.api.is_remote(&context) {
         return None;
     }
     Some(
@@ -54,12 +54,12 @@ pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResu
 
 /// Returns an empty list. A blocking query gets it when its wait times out.
 async fn empty_list(
-    methods: &Methods,
+    methods: &RpcService,
     context: &RequestContext,
     key: Option<&str>,
 ) -> Result<Vec<u8>, MethodError> {
     methods.api.authorize(context, &[])?;
-    let (_, meta) = methods.api.server()?.long_poll(context, &[]).await?;
+    let (_, meta) = methods.api.server()?.blocking_query(context, &[]).await?;
     let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
     let Some(key) = key else {
         // A single byte string: the number of entries, followed by the other fields.
@@ -67,7 +67,7 @@ async fn empty_list(
     };
     let mut writer = Writer::old(&mut list);
     writer.map(1);
-    writer.text(key);
+    writer.string(key);
     writer.array(0);
     Ok(with_header(&list, &meta)?)
 }

@@ -11,7 +11,7 @@ use crate::wire::{NodeRequest, ServiceRequest};
 
 /// A request for instances of one service.
 #[derive(Debug)]
-pub(super) struct OneService {
+pub(super) struct ServiceSelector {
     /// `None` if no instance can match.
     name: Option<ServiceName>,
     /// Whether the request is for the service's proxies or gateways, which herald does not have.
@@ -19,22 +19,22 @@ pub(super) struct OneService {
     pub(super) selection: Selection,
 }
 
-impl OneService {
+impl ServiceSelector {
     /// Validates a request that must name a service.
     pub(super) fn new(request: &ServiceRequest<'_>, rows: RowKind) -> Result<Self, MethodError> {
         if request.service_name.is_empty() {
             return Err(MethodError::invalid("Must provide service name"));
         }
-        Self::unnamed(request, rows)
+        Self::with_optional_name(request, rows)
     }
 
     /// Validates a request that need not name a service.
-    pub(super) fn unnamed(
+    pub(super) fn with_optional_name(
         request: &ServiceRequest<'_>,
         rows: RowKind,
     ) -> Result<Self, MethodError> {
         let mut selection = Selection::new(&request.options, rows)?
-            .on_nodes(request.node_meta.as_ref(), &request.source);
+            .with_node_options(request.node_meta.as_ref(), &request.source);
         // Agents before Consul 1.3 send a single tag in a separate field.
         let tags = match &request.service_tag {
             tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
@@ -52,16 +52,17 @@ impl OneService {
         })
     }
 
-    pub(super) fn key(&self, of_service: fn(ServiceName) -> WatchKey) -> WatchKey {
+    pub(super) fn watch_key(&self, of_service: fn(ServiceName) -> WatchKey) -> WatchKey {
         self.name.clone().map_or(WatchKey::Services, of_service)
     }
 
-    pub(super) fn size(&self, state: &State) -> usize {
+    pub(super) fn estimated_rows(&self, state: &State) -> usize {
         let entry = self
             .name
             .as_ref()
             .and_then(|name| state.catalog.service(name));
-        self.selection.weigh(entry.map_or(0, |entry| entry.len()))
+        self.selection
+            .estimate_cost(entry.map_or(0, |entry| entry.len()))
     }
 
     /// Returns all instances of the service with their nodes, before the selection is applied.
@@ -75,12 +76,12 @@ impl OneService {
 
 /// A request for the services on one node, identified by name or ID.
 #[derive(Debug)]
-pub(super) struct OneNode {
+pub(super) struct NodeSelector {
     name_or_id: String,
     pub(super) selection: Selection,
 }
 
-impl OneNode {
+impl NodeSelector {
     pub(super) fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
         let selection = Selection::new(&request.options, RowKind::Service)?;
         node_name(request)?;
@@ -100,8 +101,8 @@ impl OneNode {
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeServices)]
     }
 
-    pub(super) fn size(&self, state: &State) -> usize {
-        self.selection.weigh(
+    pub(super) fn estimated_rows(&self, state: &State) -> usize {
+        self.selection.estimate_cost(
             self.find(state)
                 .map_or(0, |entry| entry.instances().count()),
         )

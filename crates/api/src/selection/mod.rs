@@ -25,7 +25,7 @@ pub enum HealthFilter {
 
 impl HealthFilter {
     /// Converts a `HealthFilterType`. An unknown value selects all instances, like a missing one.
-    pub fn numbered(number: i64) -> Self {
+    pub fn from_wire(number: i64) -> Self {
         [Self::NotCritical, Self::Passing]
             .into_iter()
             .find(|filter| *filter as i64 == number)
@@ -33,7 +33,7 @@ impl HealthFilter {
     }
 
     /// Returns whether an instance with a check in this status is selected.
-    pub fn takes(self, status: Status) -> bool {
+    pub fn accepts(self, status: Status) -> bool {
         match self {
             Self::All => true,
             Self::NotCritical => status != Status::Critical,
@@ -76,7 +76,7 @@ impl Selection {
     }
 
     /// Adds node metadata conditions, and ordering by distance from `source`.
-    pub(crate) fn on_nodes(
+    pub(crate) fn with_node_options(
         self,
         node_meta: Option<&Map<'_, Text<'_>>>,
         source: &QuerySource<'_>,
@@ -92,20 +92,20 @@ impl Selection {
 
     /// Estimates the work for a number of rows. With a regular expression, any result counts as
     /// large.
-    pub(crate) fn weigh(&self, rows: usize) -> usize {
-        let is_costly = self.filter.as_ref().is_some_and(Filter::is_costly);
-        if is_costly { usize::MAX } else { rows }
+    pub(crate) fn estimate_cost(&self, rows: usize) -> usize {
+        let is_expensive = self.filter.as_ref().is_some_and(Filter::is_expensive);
+        if is_expensive { usize::MAX } else { rows }
     }
 
     /// Orders `rows` by the round-trip time from `near` to their nodes. The sort is stable, and unknown
     /// distances come last.
-    pub(crate) fn in_order<'a, T: 'a>(
+    pub(crate) fn sort_by_distance<'a, T: 'a>(
         &self,
         state: &State,
         rows: impl Iterator<Item = T> + 'a,
         node: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
-        let Some(round_trip) = self.near.as_ref().and_then(|it| state.round_trips(it)) else {
+        let Some(round_trip) = self.near.as_ref().and_then(|it| state.rtt_estimator(it)) else {
             return Box::new(rows);
         };
         let mut rows: Vec<_> = rows.collect();
@@ -124,14 +124,14 @@ impl Selection {
 
     /// Returns whether the result depends on node metadata. A filter does not count: reads whose
     /// filters see node fields already wake for those nodes.
-    pub(crate) fn looks_at_nodes(&self) -> bool {
+    pub(crate) fn depends_on_nodes(&self) -> bool {
         !self.node_meta.is_empty()
     }
 
     /// Returns the keys that a read of `key` watches, including nodes if the selection depends on
     /// them.
-    pub(crate) fn keys(&self, key: WatchKey) -> Vec<WatchKey> {
-        if self.looks_at_nodes() {
+    pub(crate) fn watch_keys(&self, key: WatchKey) -> Vec<WatchKey> {
+        if self.depends_on_nodes() {
             vec![key, WatchKey::Nodes]
         } else {
             vec![key]
@@ -139,13 +139,13 @@ impl Selection {
     }
 
     /// Returns whether a service list depends on individual instances and their nodes.
-    pub(crate) fn looks_at_instances(&self) -> bool {
-        self.looks_at_nodes() || self.filter.is_some()
+    pub(crate) fn depends_on_instances(&self) -> bool {
+        self.depends_on_nodes() || self.filter.is_some()
     }
 
     /// Returns the keys that a service list watches, including nodes if it depends on instances.
-    pub(crate) fn keys_of_services(&self) -> Vec<WatchKey> {
-        if self.looks_at_instances() {
+    pub(crate) fn service_list_watch_keys(&self) -> Vec<WatchKey> {
+        if self.depends_on_instances() {
             vec![WatchKey::Services, WatchKey::Nodes]
         } else {
             vec![WatchKey::Services]
@@ -154,7 +154,7 @@ impl Selection {
 
     /// Returns the services that have a matching instance, each with the distinct tags of those
     /// instances. The filter applies to `catalog/service` rows.
-    pub(crate) fn tags_of_matches<'a>(
+    pub(crate) fn matching_service_tags<'a>(
         &self,
         state: &'a State,
         datacenter: &Datacenter,
@@ -163,10 +163,10 @@ impl Selection {
         let nodes = state
             .catalog
             .nodes()
-            .filter(|entry| self.takes_node(&entry.node));
+            .filter(|entry| self.matches_node(&entry.node));
         let instances = nodes.flat_map(|node| node.instances().map(move |it| (node, it)));
         let matches = instances.filter(|(entry, instance)| {
-            self.takes_row(&CatalogRow {
+            self.matches_row(&CatalogRow {
                 node: NodeRow {
                     node: &entry.node,
                     datacenter,
@@ -175,21 +175,21 @@ impl Selection {
             })
         });
         for (_, instance) in matches {
-            let of_service = tags.entry(&instance.service.name).or_default();
-            of_service.extend(instance.service.tags.iter().map(|tag| &**tag));
+            let service_tags = tags.entry(&instance.service.name).or_default();
+            service_tags.extend(instance.service.tags.iter().map(|tag| &**tag));
         }
         let tags = tags.into_iter();
         tags.map(|(name, tags)| (name.as_str(), tags)).collect()
     }
 
     /// Returns whether the row passes the filter, if there is one.
-    pub(crate) fn takes_row<R: Row>(&self, row: &R) -> bool {
+    pub(crate) fn matches_row<R: Row>(&self, row: &R) -> bool {
         let filter = self.filter.as_ref();
-        filter.is_none_or(|filter| filter.takes(row))
+        filter.is_none_or(|filter| filter.matches(row))
     }
 
     /// Returns whether the node has all of the required metadata.
-    pub(crate) fn takes_node(&self, node: &Node) -> bool {
+    pub(crate) fn matches_node(&self, node: &Node) -> bool {
         self.node_meta
             .iter()
             .all(|(key, value)| node.meta.get(key) == Some(value))
@@ -197,38 +197,38 @@ impl Selection {
 
     /// Returns whether the instance has all required tags, ignoring case, and its node the required
     /// metadata.
-    pub(crate) fn takes_instance(&self, node: &Node, instance: &Instance) -> bool {
-        self.takes_node(node) && self.tags.iter().all(|tag| instance.service.has_tag(tag))
+    pub(crate) fn matches_instance(&self, node: &Node, instance: &Instance) -> bool {
+        self.matches_node(node) && self.tags.iter().all(|tag| instance.service.has_tag(tag))
     }
 
     /// Returns whether the instance matches and also has the required health, including its node's
     /// checks.
-    pub(crate) fn takes_healthy(&self, node: &NodeEntry, instance: &Instance) -> bool {
+    pub(crate) fn matches_with_health(&self, node: &NodeEntry, instance: &Instance) -> bool {
         let mut checks = node.node_checks().chain(&instance.checks);
-        self.takes_instance(&node.node, instance)
+        self.matches_instance(&node.node, instance)
             && (self.health == HealthFilter::All
-                || checks.all(|entry| self.health.takes(entry.check.status)))
+                || checks.all(|entry| self.health.accepts(entry.check.status)))
     }
 }
 
 /// Returns whether instances on unreachable nodes should be dropped from `rows`, because another
 /// instance passes all checks.
-pub(crate) fn hides_doubted<'a>(
+pub(crate) fn should_hide_unreachable<'a>(
     state: &State,
     mut rows: impl Iterator<Item = (&'a NodeEntry, &'a Instance)>,
 ) -> bool {
     let is_healthy = |(node, instance): (&NodeEntry, &Instance)| {
         let mut checks = node.node_checks().chain(&instance.checks);
-        !node.doubted && checks.all(|entry| entry.check.status == Status::Passing)
+        !node.unreachable && checks.all(|entry| entry.check.status == Status::Passing)
     };
-    state.catalog.doubted_count() > 0 && rows.any(is_healthy)
+    state.catalog.unreachable_count() > 0 && rows.any(is_healthy)
 }
 
 /// Finds a node by name, or else by ID.
-pub(crate) fn find_node<'a>(state: &'a State, asked: &str) -> Option<&'a NodeEntry> {
-    let by_name = asked.parse::<NodeName>().ok();
+pub(crate) fn find_node<'a>(state: &'a State, name_or_id: &str) -> Option<&'a NodeEntry> {
+    let by_name = name_or_id.parse::<NodeName>().ok();
     let by_name = by_name.and_then(|name| state.catalog.node(&name));
-    let by_id = || state.catalog.node_by_id(asked.parse::<NodeId>().ok()?);
+    let by_id = || state.catalog.node_by_id(name_or_id.parse::<NodeId>().ok()?);
     by_name.or_else(by_id).map(|entry| &**entry)
 }
 

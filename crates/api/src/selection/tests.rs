@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use herald_store::catalog::{Operation, Registration};
-use herald_store::coordinate::Location;
+use herald_store::coordinate::NodeCoordinate;
 use herald_store::{Command, open_server};
 use herald_types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights};
 
@@ -22,7 +22,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
         service_id,
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     };
     let service = Service {
         id: "web".parse().unwrap(),
@@ -34,9 +34,9 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
         weights: Weights::default(),
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     };
-    let of_service = check("own", states[1], Some(service.id.clone()));
+    let service_check = check("own", states[1], Some(service.id.clone()));
     Operation::Register(Box::new(Registration {
         node: Node {
             id: None,
@@ -47,14 +47,14 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
         },
         skip_node_update: false,
         service: Some(service),
-        checks: vec![check("node", states[0], None), of_service],
+        checks: vec![check("node", states[0], None), service_check],
     }))
 }
 
 /// Returns a coordinate `seconds` away from the origin.
-fn place(node: &str, seconds: f64) -> Location {
+fn location(node: &str, seconds: f64) -> NodeCoordinate {
     let coordinate = Coordinate::new(&[seconds, 0., 0., 0., 0., 0., 0., 0.], 0.1, 0.0, 0.0);
-    Location {
+    NodeCoordinate {
         node: node.parse().unwrap(),
         coordinate: coordinate.unwrap(),
     }
@@ -67,7 +67,7 @@ fn state() -> Arc<State> {
         registration("a", "V1", [Status::Passing, Status::Warning]).into(),
         registration("b", "v2", [Status::Passing; 2]).into(),
         registration("c", "v1", [Status::Critical, Status::Passing]).into(),
-        herald_store::Operation::Coordinate(vec![place("a", 1.0), place("b", 0.0)]),
+        herald_store::Operation::Coordinate(vec![location("a", 1.0), location("b", 0.0)]),
     ];
     let command = Command::new(1, operations);
     writer
@@ -77,13 +77,13 @@ fn state() -> Arc<State> {
 }
 
 /// Returns the nodes of the selected `web` instances, in order.
-fn shown(selection: &Selection) -> String {
+fn selected(selection: &Selection) -> String {
     let (state, web) = (state(), "web".parse().unwrap());
 
     let rows = instances_of(&state, &web)
-        .filter(|(node, instance)| selection.takes_healthy(node, instance))
-        .filter(|(_, instance)| selection.takes_row(&ServiceRow(&instance.service)));
-    let rows = selection.in_order(&state, rows, |(node, _)| node);
+        .filter(|(node, instance)| selection.matches_with_health(node, instance))
+        .filter(|(_, instance)| selection.matches_row(&ServiceRow(&instance.service)));
+    let rows = selection.sort_by_distance(&state, rows, |(node, _)| node);
     rows.map(|(node, _)| node.node.name.as_str()).collect()
 }
 
@@ -95,12 +95,12 @@ fn near(node: &str) -> Selection {
 }
 
 #[test]
-fn nothing_that_is_asked_for_shows_all_by_name() {
-    assert_eq!(shown(&Selection::default()), "abc");
+fn empty_selection_returns_all_by_name() {
+    assert_eq!(selected(&Selection::default()), "abc");
 }
 
 #[test]
-fn an_instance_has_all_tags_in_any_case() {
+fn instance_must_have_all_tags_ignoring_case() {
     for (tags, expected) in [
         (&["v1"][..], "ac"),
         (&["V2"], "b"),
@@ -111,12 +111,12 @@ fn an_instance_has_all_tags_in_any_case() {
             tags: tags.iter().map(ToString::to_string).collect(),
             ..Selection::default()
         };
-        assert_eq!(shown(&selection), expected, "{tags:?}");
+        assert_eq!(selected(&selection), expected, "{tags:?}");
     }
 }
 
 #[test]
-fn a_node_has_all_of_the_metadata() {
+fn node_must_have_all_metadata() {
     let on = |pairs: &[(&str, &str)]| {
         let pairs = pairs.iter().map(|&(key, value)| (key.into(), value.into()));
         Selection {
@@ -124,68 +124,68 @@ fn a_node_has_all_of_the_metadata() {
             ..Selection::default()
         }
     };
-    assert_eq!(shown(&on(&[("on", "b")])), "b");
-    assert_eq!(shown(&on(&[("on", "b"), ("off", "")])), "");
-    assert!(on(&[("on", "b")]).looks_at_nodes());
-    assert!(!Selection::default().looks_at_nodes());
+    assert_eq!(selected(&on(&[("on", "b")])), "b");
+    assert_eq!(selected(&on(&[("on", "b"), ("off", "")])), "");
+    assert!(on(&[("on", "b")]).depends_on_nodes());
+    assert!(!Selection::default().depends_on_nodes());
 }
 
 #[test]
-fn neither_a_warning_nor_a_check_of_the_node_may_be_in_the_way_of_passing() {
+fn passing_excludes_warnings_and_failed_node_checks() {
     let selection = Selection {
         health: HealthFilter::Passing,
         ..Selection::default()
     };
-    assert_eq!(shown(&selection), "b");
+    assert_eq!(selected(&selection), "b");
 }
 
 #[test]
-fn a_filter_leaves_what_it_matches() {
+fn filter_selects_matching_rows() {
     let filter = Filter::parse("\"v2\" in Tags", RowKind::Service).unwrap();
     let selection = Selection {
         filter: Some(filter),
         ..Selection::default()
     };
-    assert_eq!(shown(&selection), "b");
+    assert_eq!(selected(&selection), "b");
 }
 
 #[test]
-fn the_nearest_come_first_and_those_that_are_nowhere_last() {
-    assert_eq!(shown(&near("a")), "abc");
-    assert_eq!(shown(&near("b")), "bac");
+fn nearest_come_first_and_unknown_distances_last() {
+    assert_eq!(selected(&near("a")), "abc");
+    assert_eq!(selected(&near("b")), "bac");
 }
 
 #[test]
-fn rows_keep_their_order_where_nobody_knows_from_where_to_measure() {
-    for asked in ["c", "nobody", "no such name", "_agent"] {
-        assert_eq!(shown(&near(asked)), "abc", "{asked}");
+fn order_is_unchanged_if_the_origin_has_no_coordinate() {
+    for origin in ["c", "nobody", "no such name", "_agent"] {
+        assert_eq!(selected(&near(origin)), "abc", "{origin}");
     }
 }
 
 #[test]
-fn a_node_is_found_by_its_name_and_not_by_what_is_none() {
+fn find_node_matches_only_existing_nodes() {
     let state = state();
     let found = find_node(&state, "B").map(|entry| entry.node.name.as_str());
     assert_eq!(found, Some("b"));
-    for nobody in [
+    for unknown in [
         "",
         "d",
         "no such name",
         "066b383c-0000-4000-8000-ccfaaa2eaa71",
     ] {
-        assert!(find_node(&state, nobody).is_none());
+        assert!(find_node(&state, unknown).is_none());
     }
 }
 
 #[test]
-fn a_service_is_told_with_its_tags_on_the_selected_nodes_alone() {
+fn service_tags_come_only_from_selected_nodes() {
     let selection = Selection {
         node_meta: vec![("on".into(), "b".into())],
         ..Selection::default()
     };
     let state = state();
     let services: Vec<_> = selection
-        .tags_of_matches(&state, &"dc1".parse().unwrap())
+        .matching_service_tags(&state, &"dc1".parse().unwrap())
         .into_iter()
         .collect();
     let (name, tags) = &services[0];

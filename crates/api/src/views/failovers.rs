@@ -16,9 +16,9 @@ use crate::wire::DatacenterRequest;
 use crate::{Api, MethodError, RemoteError};
 
 /// Delay after a failed read.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay if the servers have no such list, because they run Consul or an older herald.
-const RETRY_UNSUPPORTED: Duration = Duration::from_secs(60);
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The datacenters that each service fails over to. Reads take no lock, and clones share the data.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ enum Origin {
 struct Replica {
     by_name: ArcSwap<BTreeMap<String, Failover>>,
     /// Signals the first use. An agent that gets no DNS queries never reads the list.
-    wanted: Notify,
+    requested: Notify,
     loaded: SetOnce<()>,
 }
 
@@ -46,12 +46,12 @@ impl Failovers {
             return Self(Origin::State(server.reader.clone()));
         }
         let replica = Arc::<Replica>::default();
-        tasks.spawn(Arc::clone(&replica).follow(api.clone()));
+        tasks.spawn(Arc::clone(&replica).watch(api.clone()));
         Self(Origin::Servers(replica))
     }
 
     /// Returns the failover policy of a service, given its name in lower case.
-    pub fn of(&self, name: &str) -> Option<Failover> {
+    pub fn get(&self, name: &str) -> Option<Failover> {
         let failover = match &self.0 {
             Origin::State(reader) => {
                 reader.peek(|state| Some(state.failovers.get(name)?.value.clone()))
@@ -68,7 +68,7 @@ impl Failovers {
                 let state = reader.state();
                 state
                     .failovers
-                    .in_force()
+                    .enabled()
                     .map(|(name, it)| (name.to_owned(), it.clone()))
                     .collect()
             }
@@ -79,31 +79,31 @@ impl Failovers {
     /// Waits until the policies have been fetched from a server once.
     pub async fn load(&self) {
         if let Origin::Servers(replica) = &self.0 {
-            replica.wanted.notify_one();
+            replica.requested.notify_one();
             replica.loaded.wait().await;
         }
     }
 }
 
 impl Replica {
-    async fn follow(self: Arc<Self>, api: Api) {
-        self.wanted.notified().await;
+    async fn watch(self: Arc<Self>, api: Api) {
+        self.requested.notified().await;
         let mut index = Index::ZERO;
         loop {
-            let pause = match self.read(&api, std::mem::take(&mut index)).await {
+            let delay = match self.read(&api, std::mem::take(&mut index)).await {
                 Ok(Some(newer)) => {
                     index = newer;
-                    super::READ_GAP
+                    super::MIN_READ_INTERVAL
                 }
-                Ok(None) => RETRY_UNSUPPORTED,
+                Ok(None) => UNSUPPORTED_RETRY_DELAY,
                 Err(error) => {
                     tracing::debug!("failed to read the failover policies: {error}");
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
             drop(self.loaded.set(()));
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -115,22 +115,22 @@ impl Replica {
             index: Some(index),
             ..RequestContext::default()
         };
-        if api.asks_consul(&context) {
+        if api.may_reach_consul(&context) {
             return Ok(None);
         }
-        let answer = match api
+        let response = match api
             .read::<List>(&context, &DatacenterRequest::default())
             .await
         {
             Err(MethodError::Remote(RemoteError::Denied(_))) => return Ok(None),
             Err(error) if error.is_unknown_method() => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
-        let by_name = answer.encode_now(|rows| {
+        let by_name = response.encode_now(|rows| {
             rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?)))
                 .collect()
         })?;
         self.by_name.store(Arc::new(by_name));
-        Ok(Some(answer.meta.index))
+        Ok(Some(response.meta.index))
     }
 }

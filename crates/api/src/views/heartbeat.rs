@@ -14,47 +14,52 @@ use herald_types::Index;
 use super::shared::{ReadReport, Shared};
 
 /// Sends heartbeats until the index of `consul` differs from `index`, or a heartbeat fails.
-pub(super) async fn until_change(shared: &Shared, index: Index) {
-    let pace = &shared.pace;
-    let send = |wait| shared.source.heartbeat(index, wait, pace.limit);
-    let mut follows = false;
+pub(super) async fn run_until_change(shared: &Shared, index: Index) {
+    let timing = &shared.timing;
+    let send = |wait| shared.source.heartbeat(index, wait, timing.timeout);
+    let mut has_leader = false;
     loop {
-        if shared.source.take_moved() {
+        if shared.source.take_server_changed() {
             // Heartbeats no longer vouch for the previous server, so the blocking queries must move
             // too.
-            shared.woken.send_replace(());
+            shared.wakeup.send_replace(());
         }
-        let answer = if follows && is_idle(shared) {
+        let response = if has_leader && is_idle(shared) {
             tokio::select! {
-                answer = send(pace.idle_wait) => answer,
+                response = send(timing.idle_wait) => response,
                 () = report_contact_while_idle(shared) => continue,
             }
         } else {
-            send(pace.beat).await
+            send(timing.heartbeat_interval).await
         };
-        let Some(picture) = answer.filter(|picture| picture.index == index) else {
+        let Some(update) = response.filter(|update| update.index == index) else {
             return;
         };
-        report_contact(shared, picture.last_contact).await;
-        follows = picture.follows;
+        report_contact(shared, update.last_contact).await;
+        has_leader = update.has_leader;
         // A server without a leader responds immediately, so sleep a whole interval.
-        tokio::time::sleep(if follows { pace.gap } else { pace.beat }).await;
+        tokio::time::sleep(if has_leader {
+            timing.min_interval
+        } else {
+            timing.heartbeat_interval
+        })
+        .await;
     }
 }
 
 async fn report_contact_while_idle(shared: &Shared) {
     while is_idle(shared) {
         report_contact(shared, Duration::ZERO).await;
-        tokio::time::sleep(shared.pace.beat).await;
+        tokio::time::sleep(shared.timing.heartbeat_interval).await;
     }
 }
 
 async fn report_contact(shared: &Shared, last_contact: Duration) {
     // The send fails only when the agent is stopping.
-    drop(shared.told.send(ReadReport::Contact(last_contact)).await);
+    drop(shared.reports.send(ReadReport::Contact(last_contact)).await);
 }
 
 /// Returns whether `consul` is the only view.
 fn is_idle(shared: &Shared) -> bool {
-    shared.views.load(Ordering::Relaxed) <= 1
+    shared.view_count.load(Ordering::Relaxed) <= 1
 }

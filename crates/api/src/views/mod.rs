@@ -17,18 +17,18 @@
 //!
 //! **Invariant**: while no server is reachable, no view expires for being unused.
 
-mod budget;
+mod catalog;
 mod failovers;
-mod follow;
+mod fetch_limiter;
 mod heartbeat;
-mod held;
-mod keeper;
-mod missing;
+mod negative_cache;
 mod responses;
 mod shared;
 mod source;
+mod task;
 #[cfg(test)]
 mod tests;
+mod watcher;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -46,12 +46,14 @@ use herald_types::{NodeName, ServiceName};
 use super::MethodError;
 
 pub use self::failovers::Failovers;
-use self::keeper::{Ask, Demand, Keeper};
-pub use self::missing::Absent;
+pub use self::negative_cache::AbsentNames;
 pub use self::responses::CachedRead;
-use self::responses::Responses;
-pub(super) use self::shared::READ_GAP;
-pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
+use self::responses::ResponseCache;
+pub(super) use self::shared::MIN_READ_INTERVAL;
+pub(super) use self::source::{
+    MAX_LAST_CONTACT, ReadOptions, UpdateFuture, ViewContent, ViewSource, ViewUpdate,
+};
+use self::task::{RequestKind, ViewRequest, ViewTask};
 
 /// Identifies what a view caches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
@@ -93,7 +95,7 @@ pub enum Presence {
 
 /// Failure to determine whether a name exists. A retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WantError {
+pub enum ViewError {
     /// Too many uncached names are being fetched.
     #[error("too many uncached names are being fetched, try again")]
     Busy,
@@ -102,7 +104,7 @@ pub enum WantError {
     Read(#[from] MethodError),
     /// A server's response could not be applied.
     #[error("invalid response from a server: {0}")]
-    Answer(String),
+    InvalidResponse(String),
     /// The agent is stopping.
     #[error("agent is stopping")]
     Stopping,
@@ -113,65 +115,65 @@ pub enum WantError {
 pub(super) struct Config {
     /// Maximum number of views.
     #[default(8_192)]
-    views_max: usize,
+    max_views: usize,
     /// Maximum memory of all views together, in bytes. The newest view is retained whatever its
     /// size.
     #[default(u64::MAX)]
-    octets_max: u64,
+    max_bytes: u64,
     /// Maximum number of address views. They are expensive: servers have no index by address and
     /// cannot block on one.
     #[default(256)]
-    addresses_max: usize,
+    max_address_views: usize,
     /// Time after which an unused view is removed.
     #[default(Duration::from_secs(600))]
-    unused_max: Duration,
+    max_idle: Duration,
     /// Time after which an unused address view is removed. It is polled until then.
     #[default(Duration::from_secs(30))]
-    address_unused_max: Duration,
+    max_address_idle: Duration,
     /// Time after which an unused cached response is removed, unless it is polled. As in Consul.
     #[default(Duration::from_secs(72 * 3_600))]
     max_response_idle: Duration,
     /// Maximum number of names in the negative cache.
     #[default(4_096)]
-    missing_max: usize,
+    max_missing: usize,
     /// How long a name stays in the negative cache.
     #[default(Duration::from_secs(1))]
-    missing_time: Duration,
+    missing_ttl: Duration,
     /// Maximum number of initial fetches per second.
     #[default(500)]
-    first_per_second: u32,
+    fetches_per_second: u32,
     /// Maximum number of initial fetches in flight.
     #[default(64)]
-    first_max: usize,
+    max_fetches: usize,
     /// How many of those may be for addresses, each of which makes a server scan its catalog.
     #[default(8)]
-    addresses_first_max: usize,
+    max_address_fetches: usize,
     /// Timeout of an initial fetch.
     #[default(Duration::from_secs(3))]
-    first_limit: Duration,
+    fetch_timeout: Duration,
     /// Capacity of the view task's request queue.
     #[default(4_096)]
-    asks_max: usize,
+    max_queued_requests: usize,
     /// Interval between scans for unused views.
     #[default(Duration::from_secs(5))]
-    sweep: Duration,
+    sweep_interval: Duration,
     /// Timing of the reads that keep views up to date.
-    pace: shared::Pace,
+    timing: shared::WatchTiming,
 }
 
 impl Config {
     /// Returns the limits for a remote datacenter. Retries come sooner, because gossip does not
     /// announce its failures or recovery.
-    pub(super) fn foreign() -> Self {
-        let pace = shared::Pace {
-            beat_retry_max: Duration::from_secs(1),
-            retry_max: Duration::from_secs(5),
-            ..shared::Pace::default()
+    pub(super) fn remote() -> Self {
+        let timing = shared::WatchTiming {
+            max_heartbeat_backoff: Duration::from_secs(1),
+            max_backoff: Duration::from_secs(5),
+            ..shared::WatchTiming::default()
         };
         Self {
-            views_max: pace.reads_max,
-            octets_max: 64 << 20,
-            pace,
+            max_views: timing.max_blocking_queries,
+            max_bytes: 64 << 20,
+            timing,
             ..Self::default()
         }
     }
@@ -181,35 +183,40 @@ impl Config {
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// The dependencies that the views start with.
-pub(super) struct Start {
+pub(super) struct Dependencies {
     pub(super) writer: Writer,
     /// Reads what `writer` writes.
     pub(super) reader: Reader,
-    pub(super) source: Arc<dyn Source>,
-    pub(super) heard: ContactCallback,
+    pub(super) source: Arc<dyn ViewSource>,
+    pub(super) on_contact: ContactCallback,
 }
 
 /// A handle to the views of one datacenter. Clones share the views.
 #[derive(Clone, Debug)]
 pub struct Views {
-    asks: mpsc::Sender<Ask>,
-    woken: watch::Sender<()>,
+    requests: mpsc::Sender<ViewRequest>,
+    wakeup: watch::Sender<()>,
     count: Arc<AtomicUsize>,
-    absent: Absent,
-    pub(super) responses: Responses,
+    absent: AbsentNames,
+    pub(super) responses: ResponseCache,
 }
 
 impl Views {
     /// Starts the view task, initially with only the view of `consul`.
-    pub(super) fn start(config: Config, start: Start, metrics: &Metrics, tasks: &Tasks) -> Self {
-        let (asks, asked) = mpsc::channel(config.asks_max);
-        let (woken, _) = watch::channel(());
-        let keeper = Keeper::new(config, start, woken.clone(), metrics, tasks);
-        let (count, absent, responses) = keeper.published();
-        tasks.spawn(keeper.run(asked));
+    pub(super) fn start(
+        config: Config,
+        start: Dependencies,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Self {
+        let (requests, receiver) = mpsc::channel(config.max_queued_requests);
+        let (wakeup, _) = watch::channel(());
+        let view_task = ViewTask::new(config, start, wakeup.clone(), metrics, tasks);
+        let (count, absent, responses) = view_task.shared_handles();
+        tasks.spawn(view_task.run(receiver));
         Self {
-            asks,
-            woken,
+            requests,
+            wakeup,
             count,
             absent,
             responses,
@@ -222,7 +229,7 @@ impl Views {
     }
 
     /// Returns the watched names that do not exist.
-    pub fn absent(&self) -> &Absent {
+    pub fn absent(&self) -> &AbsentNames {
         &self.absent
     }
 
@@ -230,44 +237,42 @@ impl Views {
     /// return.
     ///
     /// # Errors
-    /// [`WantError`].
-    pub async fn want(&self, wanted: ViewKey) -> Result<Presence, WantError> {
-        self.ask(wanted, Demand::Known).await
+    /// [`ViewError`].
+    pub async fn fetch(&self, key: ViewKey) -> Result<Presence, ViewError> {
+        self.send_request(key, RequestKind::Cached).await
     }
 
-    /// Like [`Views::want`], but retains a view even while the name does not exist; see
+    /// Like [`Views::fetch`], but retains a view even while the name does not exist; see
     /// [`Views::absent`].
     ///
     /// # Errors
-    /// [`WantError`].
-    pub async fn watch(&self, wanted: ViewKey) -> Result<Presence, WantError> {
-        self.ask(wanted, Demand::Watched).await
+    /// [`ViewError`].
+    pub async fn watch(&self, key: ViewKey) -> Result<Presence, ViewError> {
+        self.send_request(key, RequestKind::Watched).await
     }
 
     /// Asks the leader whether a name exists, with a read that starts after this call.
     ///
     /// # Errors
-    /// [`WantError`].
-    pub async fn want_fresh(&self, wanted: ViewKey) -> Result<Presence, WantError> {
-        self.ask(wanted, Demand::Fresh).await
+    /// [`ViewError`].
+    pub async fn fetch_fresh(&self, key: ViewKey) -> Result<Presence, ViewError> {
+        self.send_request(key, RequestKind::Fresh).await
     }
 
     /// Signals that the server list has changed, so that failed reads are retried soon.
     pub fn servers_changed(&self) {
-        self.woken.send_replace(());
+        self.wakeup.send_replace(());
     }
 
-    async fn ask(&self, wanted: ViewKey, demand: Demand) -> Result<Presence, WantError> {
-        let (answer, answered) = oneshot::channel();
-        let ask = Ask {
-            wanted,
-            demand,
-            answer,
-        };
-        self.asks.try_send(ask).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => WantError::Busy,
-            mpsc::error::TrySendError::Closed(_) => WantError::Stopping,
-        })?;
-        answered.await.unwrap_or(Err(WantError::Stopping))
+    async fn send_request(&self, key: ViewKey, kind: RequestKind) -> Result<Presence, ViewError> {
+        let (reply, response) = oneshot::channel();
+        let request = ViewRequest { key, kind, reply };
+        self.requests
+            .try_send(request)
+            .map_err(|error| match error {
+                mpsc::error::TrySendError::Full(_) => ViewError::Busy,
+                mpsc::error::TrySendError::Closed(_) => ViewError::Stopping,
+            })?;
+        response.await.unwrap_or(Err(ViewError::Stopping))
     }
 }

@@ -33,7 +33,7 @@ pub struct CachedRead {
 
 /// The latest response to a read.
 #[derive(Clone, Debug)]
-pub(crate) struct Response {
+pub(crate) struct CachedResponse {
     /// The response, in msgpack.
     pub(crate) body: Bytes,
     pub(crate) index: Index,
@@ -43,24 +43,24 @@ pub(crate) struct Response {
 
 /// The cached responses of one datacenter. Only the view task changes them; clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Responses(Arc<Mutex<Inner>>);
+pub(crate) struct ResponseCache(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    by_read: HashMap<Arc<CachedRead>, watch::Sender<Response>>,
+    by_read: HashMap<Arc<CachedRead>, watch::Sender<CachedResponse>>,
     /// When a server in contact with its leader last responded to anything.
     contact_at: Option<Instant>,
 }
 
-impl Responses {
+impl ResponseCache {
     /// Subscribes to the response to `read` and its later versions. Returns `None` if it has no
     /// view.
-    pub(crate) fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<Response>> {
+    pub(crate) fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<CachedResponse>> {
         self.lock().by_read.get(read).map(watch::Sender::subscribe)
     }
 
     /// Returns the response's age: the time during which a change may have been missed.
-    pub(crate) fn age(&self, read: &CachedRead, response: &Response) -> Duration {
+    pub(crate) fn age(&self, read: &CachedRead, response: &CachedResponse) -> Duration {
         let since = |time| clock::now().saturating_duration_since(time);
         // While the servers were responding, the blocking query would have reported any change.
         match self
@@ -74,7 +74,7 @@ impl Responses {
         }
     }
 
-    pub(super) fn put(&self, read: &Arc<CachedRead>, response: Response) {
+    pub(super) fn put(&self, read: &Arc<CachedRead>, response: CachedResponse) {
         let by_read = &mut self.lock().by_read;
         match by_read.get(read) {
             Some(sender) => drop(sender.send_replace(response)),
@@ -86,7 +86,7 @@ impl Responses {
         self.lock().by_read.remove(read);
     }
 
-    pub(super) fn note_contact(&self, last_contact: Duration) {
+    pub(super) fn record_contact(&self, last_contact: Duration) {
         let contact_at = &mut self.lock().contact_at;
         *contact_at = clock::now().checked_sub(last_contact).max(*contact_at);
     }
@@ -98,7 +98,7 @@ impl Responses {
     }
 
     /// Returns whether another response is likely to fit without an eviction.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         let (count, bytes) = self.size();
         count < MAX_RESPONSES && bytes < MAX_BYTES / 2
     }

@@ -15,7 +15,7 @@ use super::ViewKey;
 use crate::MethodError;
 
 /// Maximum time since a server's last contact with the leader for it to count as having one.
-pub(crate) const CONTACT_MAX: Duration = Duration::from_secs(5);
+pub(crate) const MAX_LAST_CONTACT: Duration = Duration::from_secs(5);
 
 /// The options of a view read.
 #[derive(Clone, Debug)]
@@ -27,28 +27,28 @@ pub(crate) struct ReadOptions {
     /// Maximum time to block.
     pub(crate) wait: Duration,
     /// Timeout of the read, on top of the wait.
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     /// Whether the read updates an existing view, rather than being an initial fetch.
-    pub(crate) follows: bool,
+    pub(crate) is_watch: bool,
 }
 
 /// A server's response about one name.
 #[derive(Clone, Debug)]
-pub(crate) struct Picture {
+pub(crate) struct ViewUpdate {
     /// The last index at which the result changed. The content is at least this new.
     pub(crate) index: Index,
     /// How long ago the server had last heard from the leader.
     pub(crate) last_contact: Duration,
     /// Whether the server knew a leader and had heard from it recently. If not, its data may be old
     /// however often it repeats it.
-    pub(crate) follows: bool,
+    pub(crate) has_leader: bool,
     /// The data, or `None` if the name does not exist.
-    pub(crate) content: Option<Content>,
+    pub(crate) content: Option<ViewContent>,
 }
 
 /// The data of a name that exists.
 #[derive(Clone, Debug)]
-pub(crate) enum Content {
+pub(crate) enum ViewContent {
     /// All instances of a service, with their nodes and the checks that determine their health.
     Service(Box<Catalog>),
     /// A node.
@@ -59,23 +59,23 @@ pub(crate) enum Content {
     Response(Bytes),
 }
 
-impl Picture {
+impl ViewUpdate {
     /// Replaces the content.
-    pub(crate) fn of(self, content: Option<Content>) -> Self {
+    pub(crate) fn with_content(self, content: Option<ViewContent>) -> Self {
         Self { content, ..self }
     }
 }
 
 /// A view read in flight.
-pub(crate) type PictureFuture<'a> = BoxFuture<'a, Result<Picture, MethodError>>;
+pub(crate) type UpdateFuture<'a> = BoxFuture<'a, Result<ViewUpdate, MethodError>>;
 
 /// The servers that views read from, or a fake in tests.
-pub(crate) trait Source: Debug + Send + Sync + 'static {
+pub(crate) trait ViewSource: Debug + Send + Sync + 'static {
     /// Reads one name.
-    fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a>;
+    fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a>;
 
     /// Returns whether calls have moved to another server since this was last called.
-    fn take_moved(&self) -> bool;
+    fn take_server_changed(&self) -> bool;
 
     /// Waits up to `wait` until the index of `consul` exceeds `index`, or the server has no leader.
     /// Returns an update without content, or `None` if the call times out or the servers do not
@@ -84,6 +84,6 @@ pub(crate) trait Source: Debug + Send + Sync + 'static {
         &self,
         index: Index,
         wait: Duration,
-        limit: Duration,
-    ) -> BoxFuture<'_, Option<Picture>>;
+        timeout: Duration,
+    ) -> BoxFuture<'_, Option<ViewUpdate>>;
 }

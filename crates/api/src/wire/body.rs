@@ -13,12 +13,12 @@ use herald_types::Address;
 use super::value::is_zero_value;
 use super::{
     Blob, DeregisterRequest, Expose, HealthCheck, HealthCheckDefinition, Locality, Map,
-    MeshGateway, Node, NodeService, Part, Proxy, Raw, RegisterRequest, ServiceAddress,
+    MeshGateway, Node, NodeService, Proxy, Raw, RawStruct, RegisterRequest, ServiceAddress,
     ServiceConnect, Text, Weights, json,
 };
 
 /// Fields that clients echo back from earlier reads, at any level. herald ignores them.
-const UNUSED: [&str; 6] = [
+const IGNORED_FIELDS: [&str; 6] = [
     "CreateIndex",
     "ModifyIndex",
     "Namespace",
@@ -28,7 +28,7 @@ const UNUSED: [&str; 6] = [
 ];
 
 /// Check definition fields that are ignored because the catalog does not show them.
-const UNUSED_OF_DEFINITION: [&str; 21] = [
+const IGNORED_DEFINITION_FIELDS: [&str; 21] = [
     "AliasNode",
     "AliasService",
     "Body",
@@ -55,7 +55,7 @@ const UNUSED_OF_DEFINITION: [&str; 21] = [
 impl RegisterRequest<'_> {
     /// Parses the body of `/v1/catalog/register`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
-        fields.skip(&UNUSED);
+        fields.skip(&IGNORED_FIELDS);
         fields.skip(&["Locality"]);
         Self {
             check: fields.get("Check"),
@@ -63,8 +63,12 @@ impl RegisterRequest<'_> {
             datacenter: fields.get("Datacenter"),
             id: fields.get("ID"),
             node: fields.get("Node"),
-            address: fields.with("Address", address),
-            tagged_addresses: Some(fields.with("TaggedAddresses", |it| it.map(address)).into()),
+            address: fields.get_with("Address", address),
+            tagged_addresses: Some(
+                fields
+                    .get_with("TaggedAddresses", |it| it.map(address))
+                    .into(),
+            ),
             node_meta: fields.get("NodeMeta"),
             skip_node_update: fields.get("SkipNodeUpdate"),
             service: fields.get("Service"),
@@ -94,7 +98,7 @@ impl NodeService<'_> {
             id: fields.get("ID"),
             service: fields.get(name),
             tags: fields.get("Tags"),
-            address: fields.with("Address", address),
+            address: fields.get_with("Address", address),
             port: port(fields).into(),
             meta: fields.get("Meta"),
             weights: fields.get("Weights"),
@@ -105,7 +109,7 @@ impl NodeService<'_> {
     }
 
     /// Adds the passthrough fields, which herald stores only to return them.
-    pub fn with_extras(self, fields: &mut Fields<'_>) -> Self {
+    pub fn with_passthrough(self, fields: &mut Fields<'_>) -> Self {
         Self {
             connect: fields.get("Connect"),
             kind: fields.get("Kind"),
@@ -119,10 +123,10 @@ impl NodeService<'_> {
 
 from_field! {
     Raw<'_> => |field| raw(field, &field.node.to_json()),
-    Part<'_> => |field| field.get().and_then(part),
+    RawStruct<'_> => |field| field.get().and_then(part),
     Blob<'_> => |field| field.parse("base64", |text| {
-        let octets = data_encoding::BASE64_MIME.decode(text.as_bytes());
-        octets.map(|it| Self(it.into())).map_err(|error| format!("not base64: {error}"))
+        let bytes = data_encoding::BASE64_MIME.decode(text.as_bytes());
+        bytes.map(|it| Self(it.into())).map_err(|error| format!("not base64: {error}"))
     }),
     Node<'_> => |field| field.object(node),
     NodeService<'_> => |field| field.object(service),
@@ -130,7 +134,7 @@ from_field! {
     HealthCheckDefinition<'_> => |field| field.object(definition),
     Proxy<'_> => |field| field.object(proxy),
     ServiceAddress<'_> => |field| field.object(|fields| Self {
-        address: fields.with("Address", address),
+        address: fields.get_with("Address", address),
         port: fields.get::<u16>("Port").into(),
     }),
     Weights => |field| field.object(|fields| {
@@ -172,8 +176,8 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
 /// first.
 fn port(fields: &mut Fields<'_>) -> u16 {
     let port: u16 = fields.get("Port");
-    let named: Vec<(bool, u16)> = fields.with("Ports", |ports| {
-        ports.several(|named| {
+    let named: Vec<(bool, u16)> = fields.get_with("Ports", |ports| {
+        ports.one_or_many(|named| {
             named.object(|fields| {
                 fields.get::<String>("Name");
                 (fields.get("Default"), fields.get("Port"))
@@ -185,20 +189,24 @@ fn port(fields: &mut Fields<'_>) -> u16 {
     default.map_or(port, |(_, port)| *port)
 }
 
-/// Parses the index that a transaction compares. Must be called before [`UNUSED`] is skipped.
+/// Parses the index that a transaction compares. Must be called before [`IGNORED_FIELDS`] is skipped.
 fn modify_index(fields: &mut Fields<'_>) -> u64 {
     fields.get("ModifyIndex")
 }
 
 fn node(fields: &mut Fields<'_>) -> Node<'static> {
     let modify_index = modify_index(fields);
-    fields.skip(&UNUSED);
+    fields.skip(&IGNORED_FIELDS);
     fields.skip(&["Datacenter", "Locality"]);
     Node {
         id: fields.get("ID"),
         node: fields.get("Node"),
-        address: fields.with("Address", address),
-        tagged_addresses: Some(fields.with("TaggedAddresses", |it| it.map(address)).into()),
+        address: fields.get_with("Address", address),
+        tagged_addresses: Some(
+            fields
+                .get_with("TaggedAddresses", |it| it.map(address))
+                .into(),
+        ),
         meta: fields.get("Meta"),
         modify_index,
         ..Node::default()
@@ -207,18 +215,18 @@ fn node(fields: &mut Fields<'_>) -> Node<'static> {
 
 fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
     let modify_index = modify_index(fields);
-    fields.skip(&UNUSED);
+    fields.skip(&IGNORED_FIELDS);
     fields.skip(&["ContentHash", "Datacenter"]);
     fields.skip(&["LocallyRegisteredAsSidecar"]);
     NodeService {
         modify_index,
-        ..NodeService::from_fields(fields, "Service").with_extras(fields)
+        ..NodeService::from_fields(fields, "Service").with_passthrough(fields)
     }
 }
 
 fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
     let modify_index = modify_index(fields);
-    fields.skip(&UNUSED);
+    fields.skip(&IGNORED_FIELDS);
     fields.skip(&["ServiceName", "ServiceTags"]);
     fields.skip(&["ExposedPort", "Interval", "Timeout", "Type"]);
     HealthCheck {
@@ -236,15 +244,21 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
 }
 
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
-    fields.skip(&UNUSED);
-    fields.skip(&UNUSED_OF_DEFINITION);
-    let time = |it: &mut Field<'_>| it.filled()?.get::<Duration>()?.as_nanos().try_into().ok();
-    let header = fields.with("Header", headers);
+    fields.skip(&IGNORED_FIELDS);
+    fields.skip(&IGNORED_DEFINITION_FIELDS);
+    let time = |it: &mut Field<'_>| {
+        it.non_empty()?
+            .get::<Duration>()?
+            .as_nanos()
+            .try_into()
+            .ok()
+    };
+    let header = fields.get_with("Header", headers);
     HealthCheckDefinition {
         header: (!header.is_empty()).then(|| header.into()),
-        interval: fields.with("Interval", time),
-        timeout: fields.with("Timeout", time),
-        deregister_critical_service_after: fields.with("DeregisterCriticalServiceAfter", time),
+        interval: fields.get_with("Interval", time),
+        timeout: fields.get_with("Timeout", time),
+        deregister_critical_service_after: fields.get_with("DeregisterCriticalServiceAfter", time),
         http: fields.get("HTTP"),
         method: fields.get("Method"),
         tls_skip_verify: fields.get("TLSSkipVerify"),
@@ -268,7 +282,7 @@ fn proxy(fields: &mut Fields<'_>) -> Proxy<'static> {
         upstreams: fields.get("Upstreams"),
         expose: fields.get("Expose"),
         mesh_gateway: fields.get("MeshGateway"),
-        transparent: fields.with("TransparentProxy", |field| {
+        transparent: fields.get_with("TransparentProxy", |field| {
             let known = field.object(|fields| {
                 let names = ["DialedDirectly", "OutboundListenerPort"].into_iter();
                 let pairs = names.filter_map(|it| Some((it, fields.take(it)?.node.to_json())));
@@ -285,14 +299,14 @@ fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
 
 /// Encodes `value` as msgpack, unless it is nested too deeply to be decoded again.
 fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
-    let mut octets = Vec::new();
-    json::write(value, &mut Writer::old(&mut octets));
-    field.accept(Reader::new(&octets).skip())?;
-    Some(Raw(octets.into()))
+    let mut bytes = Vec::new();
+    json::write(value, &mut Writer::old(&mut bytes));
+    field.ok_or_reject(Reader::new(&bytes).skip())?;
+    Some(Raw(bytes.into()))
 }
 
-fn part(raw: Raw<'_>) -> Option<Part<'_>> {
-    (is_zero_value(&mut Reader::new(&raw.0)) == Ok(false)).then_some(Part(raw))
+fn part(raw: Raw<'_>) -> Option<RawStruct<'_>> {
+    (is_zero_value(&mut Reader::new(&raw.0)) == Ok(false)).then_some(RawStruct(raw))
 }
 
 #[cfg(test)]
@@ -313,27 +327,27 @@ mod tests {
 
     /// Otherwise its agent would re-register it at every full sync.
     #[test]
-    fn what_is_kept_is_the_same_after_its_way_to_a_server() {
+    fn passthrough_fields_survive_forwarding() {
         let proxy = json!({"Config": {"a": 0}, "Upstreams": [], "Mode": "", "LocalServicePort": 1,
             "TransparentProxy": {"DialedDirectly": false}});
         let sent = registration(&json!({"Service": "web", "Port": 80, "Meta": {},
             "Connect": {"Native": true}, "Proxy": proxy}));
-        let octets = encode(&RegisterRequest::new(&sent));
-        let (_, arrived) = decode::<RegisterRequest<'_>>(&octets)
+        let bytes = encode(&RegisterRequest::new(&sent));
+        let (_, arrived) = decode::<RegisterRequest<'_>>(&bytes)
             .unwrap()
             .validate()
             .unwrap();
         assert_eq!(arrived.service, sent.service);
-        let shown = json!(NodeService::plain(&sent.service.unwrap()));
-        let said =
+        let shown = json!(NodeService::from_model(&sent.service.unwrap()));
+        let expected =
             json!({"Config": {"a": 0}, "LocalServicePort": 1, "MeshGateway": {}, "Expose": {}});
-        assert_eq!(shown["Proxy"], said);
+        assert_eq!(shown["Proxy"], expected);
     }
 
     #[test]
-    fn a_service_that_says_nothing_keeps_nothing() {
+    fn zero_passthrough_fields_are_not_stored() {
         let proxy = json!({"Config": null, "MeshGateway": {"Mode": ""}, "Mode": ""});
         let sent = registration(&json!({"Service": "web", "Proxy": proxy}));
-        assert_eq!(sent.service.unwrap().rest, None);
+        assert_eq!(sent.service.unwrap().passthrough, None);
     }
 }

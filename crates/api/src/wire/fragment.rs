@@ -1,11 +1,11 @@
 //! Decodes the rows of a server's response into a catalog fragment, one at a time.
 
 use herald_base::msgpack::Reader;
-use herald_store::catalog::fragment::{Fragment, Owner, Stamps};
+use herald_store::catalog::fragment::{CheckOwner, Fragment, RowIndexes};
 use herald_types::{Index, NodeName};
 
 use super::model::tags;
-use super::value::answer_reader;
+use super::value::response_reader;
 use super::{
     CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,
     NodeService, QueryMeta,
@@ -13,7 +13,7 @@ use super::{
 
 /// The kind of rows in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rows {
+pub(crate) enum ResponseRows {
     /// `Catalog.ListNodes`.
     Nodes,
     /// `Catalog.NodeServices`: one node, or nil.
@@ -26,7 +26,7 @@ pub(crate) enum Rows {
     Dump,
 }
 
-impl Rows {
+impl ResponseRows {
     /// Returns the response field that holds the rows.
     fn field(self) -> &'static str {
         match self {
@@ -59,19 +59,19 @@ impl Rows {
 ///
 /// # Errors
 /// [`DecodeError`]; the fragment may then hold some of the rows.
-pub(crate) fn read_answer<'a>(
-    octets: &'a [u8],
-    rows: Rows,
+pub(crate) fn read_response<'a>(
+    bytes: &'a [u8],
+    rows: ResponseRows,
     into: &mut Fragment,
 ) -> Result<QueryMeta<'a>, DecodeError> {
-    let mut reader = answer_reader(octets);
+    let mut reader = response_reader(bytes);
     let mut meta = QueryMeta::default();
     for _ in 0..reader.map()? {
-        let key = reader.octets()?;
+        let key = reader.bytes()?;
         if key == rows.field().as_bytes() {
             let read = rows.read(&mut reader, into);
             read.map_err(|error| error.at(rows.field()))?;
-        } else if !meta.take(key, &mut reader)? {
+        } else if !meta.decode_field(key, &mut reader)? {
             reader.skip()?;
         }
     }
@@ -83,7 +83,7 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
     let mut node = None;
     let mut services = None;
     for _ in 0..reader.map()? {
-        match reader.octets()? {
+        match reader.bytes()? {
             b"Node" => node = Option::<Node<'_>>::read(reader)?,
             b"Services" => {
                 // Remember the position, and decode the services once the node is known.
@@ -98,7 +98,7 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
         return Ok(());
     };
     for _ in 0..services.map()? {
-        services.octets()?;
+        services.bytes()?;
         put_service(&node, NodeService::read(&mut services)?, into)?;
     }
     Ok(())
@@ -129,7 +129,7 @@ fn put_service(
 fn put_check(mut row: HealthCheck<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
     let stamps = stamps(row.create_index, row.modify_index);
     let (name, tags) = (row.service_name.parse(), tags(row.service_tags.take()));
-    let owner = name.ok().map(|name| Owner { name, tags });
+    let owner = name.ok().map(|name| CheckOwner { name, tags });
     if let (Ok(node), Ok(check)) = (row.node.parse(), row.into_model()) {
         into.put_check(&node, check, owner, stamps)?;
     }
@@ -141,8 +141,8 @@ fn put_health(row: CheckServiceNode<'_>, into: &mut Fragment) -> Result<(), Deco
     let Some(node) = node.flatten() else {
         return Ok(());
     };
-    if row.doubted {
-        into.doubt(&node);
+    if row.unreachable {
+        into.mark_unreachable(&node);
     }
     if let Some(service) = row.service {
         put_service(&node, service, into)?;
@@ -172,7 +172,7 @@ fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
     checks.try_for_each(|check| put_check(check, into))
 }
 
-fn stamps(create: u64, modify: u64) -> Stamps {
+fn stamps(create: u64, modify: u64) -> RowIndexes {
     let (create, modify) = (Index(create), Index(modify));
-    Stamps { create, modify }
+    RowIndexes { create, modify }
 }

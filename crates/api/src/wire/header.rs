@@ -27,7 +27,7 @@ record! {
         "Datacenter" datacenter: Text<'a>,
         "Token" token: Text<'a>,
         // Set by a herald server that calls another datacenter.
-        "CrossedWAN" has_crossed: bool [later],
+        "CrossedWAN" crossed_wan: bool [later],
     }
 }
 
@@ -37,7 +37,7 @@ impl<'a> WriteHeader<'a> {
         Self {
             datacenter: datacenter.as_str().into(),
             token: context.token.as_deref().unwrap_or_default().into(),
-            has_crossed: false,
+            crossed_wan: false,
         }
     }
 }
@@ -65,11 +65,11 @@ impl<'a> Header<'a> {
     /// Converts the header to the context of a call from `source`. An invalid datacenter name
     /// becomes `None`.
     pub(crate) fn into_context(self, source: IpAddr) -> RequestContext {
-        let filled = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
+        let non_empty = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
         RequestContext {
-            token: filled(self.shared.token),
+            token: non_empty(self.shared.token),
             datacenter: self.shared.datacenter.parse().ok(),
-            peer: filled(self.peer),
+            peer: non_empty(self.peer),
             consistency: match (self.require_consistent, self.allow_stale) {
                 (true, _) => Consistency::Consistent,
                 (false, true) => Consistency::Stale,
@@ -94,14 +94,14 @@ pub(crate) fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8
     let (header, mut fields) = (encode(header), BTreeMap::new());
     for mut reader in [request, &header].map(Reader::new) {
         for _ in 0..reader.map()? {
-            fields.insert(reader.octets()?, reader.raw()?);
+            fields.insert(reader.bytes()?, reader.raw()?);
         }
     }
     let mut out = Vec::with_capacity(request.len() + header.len());
     let mut writer = Writer::old(&mut out);
     writer.map(fields.len());
     for (key, value) in fields {
-        writer.octets(key);
+        writer.bytes(key);
         writer.raw(value);
     }
     Ok(out)

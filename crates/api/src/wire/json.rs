@@ -21,7 +21,7 @@ use herald_base::msgpack::{ReadError, Reader, Writer};
 use herald_types::Timestamp;
 
 use super::record::is_zero;
-use super::value::{Blob, Map, Part, Raw};
+use super::value::{Blob, Map, Raw, RawStruct};
 
 /// Omits a field that only the agent RPC has.
 pub(crate) fn hidden<T>(_: &T) -> Option<()> {
@@ -53,7 +53,7 @@ pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
 
 /// Formats Unix milliseconds as an RFC 3339 time, and omits zero.
 pub fn time(milliseconds: &u64) -> Option<String> {
-    Utc::of(Timestamp(*milliseconds)).map(|time| time.to_string())
+    Utc::from_timestamp(Timestamp(*milliseconds)).map(|time| time.to_string())
 }
 
 /// Serializes the fields of a mesh proxy that are set.
@@ -93,7 +93,7 @@ pub(crate) struct ProxyFields {
 /// Removes zero-valued fields, as the HTTP API does. `Config` is opaque and left alone, since a
 /// zero there may be meaningful.
 fn without_zeros(value: Value) -> Value {
-    let says_something = |value: &Value| match value {
+    let is_set = |value: &Value| match value {
         Value::Null => false,
         Value::Bool(value) => *value,
         Value::Number(number) => number.as_f64() != Some(0.0),
@@ -111,7 +111,7 @@ fn without_zeros(value: Value) -> Value {
                 };
                 (name, value)
             });
-            fields.filter(|(_, value)| says_something(value)).collect()
+            fields.filter(|(_, value)| is_set(value)).collect()
         }
         value => value,
     }
@@ -135,12 +135,12 @@ impl Serialize for Blob<'_> {
 
 impl Serialize for Raw<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let value = omit_zero(&self.0).map(|octets| read(&mut Reader::new(octets)));
+        let value = omit_zero(&self.0).map(|bytes| read(&mut Reader::new(bytes)));
         value.transpose().map_err(S::Error::custom)?.serialize(out)
     }
 }
 
-impl Serialize for Part<'_> {
+impl Serialize for RawStruct<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(out)
     }
@@ -151,8 +151,8 @@ impl Serialize for Part<'_> {
 /// # Errors
 /// [`ReadError`] for malformed input, or a number that JSON cannot represent.
 pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
-    let text = |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.octets()?).into_owned());
-    Ok(match reader.rest().first() {
+    let text = |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.bytes()?).into_owned());
+    Ok(match reader.remaining().first() {
         Some(0xc0) => {
             reader.skip()?;
             Value::Null
@@ -183,7 +183,7 @@ pub(crate) fn write(value: &Value, writer: &mut Writer<'_>) {
             (_, Some(number)) => writer.unsigned(number),
             _ => writer.float(number.as_f64().unwrap_or_default()),
         },
-        Value::String(text) => writer.text(text),
+        Value::String(text) => writer.string(text),
         Value::Array(items) => {
             writer.array(items.len());
             for item in items {
@@ -193,7 +193,7 @@ pub(crate) fn write(value: &Value, writer: &mut Writer<'_>) {
         Value::Object(pairs) => {
             writer.map(pairs.len());
             for (key, value) in pairs {
-                writer.text(key);
+                writer.string(key);
                 write(value, writer);
             }
         }
@@ -207,22 +207,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_value_is_read_as_it_was_written() {
+    fn every_value_type_round_trips() {
         let value = json!({
             "empty": [null, {}, [], ""], "numbers": [0, -1, 200, -40_000, u64::MAX, 0.5],
             "text": "ä", "truth": [true, false],
         });
-        let mut octets = Vec::new();
-        write(&value, &mut Writer::old(&mut octets));
-        let mut reader = Reader::new(&octets);
+        let mut bytes = Vec::new();
+        write(&value, &mut Writer::old(&mut bytes));
+        let mut reader = Reader::new(&bytes);
         assert_eq!(read(&mut reader), Ok(value));
-        assert!(reader.rest().is_empty());
+        assert!(reader.remaining().is_empty());
     }
 
     #[test]
-    fn what_is_cut_is_an_error() {
-        for octets in [&[][..], &[0x91], &[0x81, 0xa1], &[0xcf, 1]] {
-            assert!(read(&mut Reader::new(octets)).is_err(), "{octets:?}");
+    fn truncated_input_is_an_error() {
+        for bytes in [&[][..], &[0x91], &[0x81, 0xa1], &[0xcf, 1]] {
+            assert!(read(&mut Reader::new(bytes)).is_err(), "{bytes:?}");
         }
     }
 }

@@ -17,22 +17,22 @@ mod internal;
 pub mod json;
 mod model;
 mod node;
+mod passthrough;
 mod query;
 pub mod record;
 #[cfg(test)]
 mod reply;
 mod request;
-mod rest;
 mod service;
 mod status;
 mod validate;
 mod value;
 mod write;
 
-pub(crate) use self::fragment::{Rows, read_answer};
+pub(crate) use self::fragment::{ResponseRows, read_response};
 pub(crate) use self::header::{Header, WriteHeader, with_header};
 pub use self::internal::*;
-pub use self::model::{RegisterError, parse_filled};
+pub use self::model::{RegisterError, parse_non_empty};
 pub use self::node::*;
 pub use self::query::*;
 pub use self::record::record;
@@ -42,8 +42,8 @@ pub use self::request::*;
 pub use self::service::*;
 pub(crate) use self::status::*;
 pub use self::value::{
-    Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Part, Raw, Text, answer_field,
-    bounded, decode, decode_answer, encode,
+    Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Raw, RawStruct, Text, check_length,
+    decode, decode_response, encode, response_field,
 };
 
 #[cfg(any(test, feature = "test-support"))]

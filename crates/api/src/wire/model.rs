@@ -13,7 +13,7 @@ use herald_types::{
     Service, StatusError, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
 
-use super::rest::{CheckRest, RestRecord as _, ServiceRest};
+use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{HealthCheck, HealthCheckDefinition, Map, Node, NodeService, Text};
 
 /// A well-formed registration with invalid content. No state changed.
@@ -65,7 +65,7 @@ impl Node<'_> {
         let tagged = pairs(self.tagged_addresses);
         let tagged = tagged.map(|(label, text)| (label.into(), Address::from_text(&text)));
         Ok(types::Node {
-            id: parse_filled(&self.id).unwrap_or_default(),
+            id: parse_non_empty(&self.id).unwrap_or_default(),
             name: self.node.parse()?,
             address: Address::from_text(&self.address),
             tagged_addresses: tagged.collect(),
@@ -80,7 +80,7 @@ impl NodeService<'_> {
         // With `EnableTagOverride` the tags are always returned as a list, so this need not be
         // recorded.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
-        let rest = ServiceRest {
+        let passthrough = ServicePassthrough {
             connect: self.connect,
             kind: self.kind,
             locality: self.locality,
@@ -98,7 +98,7 @@ impl NodeService<'_> {
         let weights = self.weights.unwrap_or_default();
         Ok(Service {
             name: self.service.parse()?,
-            id: parse_filled(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
+            id: parse_non_empty(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
             tags: tags(self.tags).into(),
             address: Address::from_text(&self.address),
             port: self.port.try_into().unwrap_or(0),
@@ -106,7 +106,7 @@ impl NodeService<'_> {
             weights: Weights::validated(weights.passing, weights.warning).unwrap_or_default(),
             enable_tag_override: self.enable_tag_override,
             tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
-            rest: rest.keep(),
+            passthrough: passthrough.to_stored(),
         })
     }
 }
@@ -115,8 +115,8 @@ impl HealthCheck<'_> {
     /// Converts the row to a catalog check.
     pub(crate) fn into_model(self) -> Result<Check, RegisterError> {
         let definition = definition(self.definition.clone());
-        let rest = CheckRest {
-            definition: self.definition.unmodelled(),
+        let passthrough = CheckPassthrough {
+            definition: self.definition.into_passthrough(),
             exposed_port: self.exposed_port,
             interval: self.interval,
             timeout: self.timeout,
@@ -127,16 +127,16 @@ impl HealthCheck<'_> {
             status: self.status.parse()?,
             notes: self.notes.into(),
             output: self.output.into(),
-            service_id: parse_filled(&self.service_id)?,
-            check_type: CheckType::named(&self.check_type).unwrap_or_default(),
+            service_id: parse_non_empty(&self.service_id)?,
+            check_type: CheckType::from_name(&self.check_type).unwrap_or_default(),
             definition: (definition != CheckDefinition::default()).then(|| Box::new(definition)),
-            rest: rest.keep(),
+            passthrough: passthrough.to_stored(),
         })
     }
 }
 
 /// Parses a request field in which the empty string means a missing value.
-pub fn parse_filled<T: FromStr>(text: &str) -> Result<Option<T>, T::Err> {
+pub fn parse_non_empty<T: FromStr>(text: &str) -> Result<Option<T>, T::Err> {
     (!text.is_empty()).then(|| text.parse()).transpose()
 }
 

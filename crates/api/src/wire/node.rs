@@ -7,7 +7,7 @@ use herald_types::{
     Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service, Status,
 };
 
-use super::rest::{CheckRest, RestRecord as _, ServiceRest};
+use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{Map, NodeService, Text, record};
 
 record! {
@@ -79,7 +79,7 @@ record! {
         "DockerContainerID" docker_container_id: Text<'a> => hidden,
         "GRPC" grpc: Text<'a> => hidden,
         "GRPCUseTLS" grpc_use_tls: bool => hidden,
-        "OutputMaxSize" output_octets_max: u64 => hidden,
+        "OutputMaxSize" output_max_size: u64 => hidden,
         "ScriptArgs" script_args: Option<Vec<Text<'a>>> => hidden,
         "Shell" shell: Text<'a> => hidden,
         "TTL" ttl: i64 => hidden,
@@ -102,11 +102,11 @@ impl<'a> Node<'a> {
             address: node.address.to_string().into(),
             create_index: entry.create_index.0,
             datacenter: datacenter.as_str().into(),
-            id: id_of(node.id),
-            meta: meta_of(&node.meta),
+            id: id_to_wire(node.id),
+            meta: meta_to_wire(&node.meta),
             modify_index: entry.modify_index.0,
             node: node.name.as_str().into(),
-            tagged_addresses: addresses_of(node),
+            tagged_addresses: tagged_addresses_to_wire(node),
         }
     }
 }
@@ -119,12 +119,12 @@ impl<'a> NodeInfo<'a> {
             |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));
         Self {
             address: node.address.to_string().into(),
-            checks: filled(entry.checks().map(|entry| check(entry)).collect()),
-            id: id_of(node.id),
-            meta: meta_of(&node.meta),
+            checks: non_empty(entry.checks().map(|entry| check(entry)).collect()),
+            id: id_to_wire(node.id),
+            meta: meta_to_wire(&node.meta),
             node: node.name.as_str().into(),
-            services: filled(entry.instances().map(|it| NodeService::new(it)).collect()),
-            tagged_addresses: addresses_of(node),
+            services: non_empty(entry.instances().map(|it| NodeService::new(it)).collect()),
+            tagged_addresses: tagged_addresses_to_wire(node),
         }
     }
 }
@@ -140,7 +140,7 @@ impl<'a> HealthCheck<'a> {
         Self {
             create_index: entry.create_index.0,
             modify_index: entry.modify_index.0,
-            ..Self::plain(&entry.check, node.node.name.as_str(), service)
+            ..Self::from_model(&entry.check, node.node.name.as_str(), service)
         }
     }
 
@@ -150,19 +150,25 @@ impl<'a> HealthCheck<'a> {
     }
 
     /// Creates the row for a check, without indexes. `service` is the service that it belongs to.
-    pub(super) fn plain(check: &'a Check, node: &'a str, service: Option<&'a Service>) -> Self {
+    pub(super) fn from_model(
+        check: &'a Check,
+        node: &'a str,
+        service: Option<&'a Service>,
+    ) -> Self {
         let service_id = check.service_id.as_ref().map_or("", |id| id.as_str());
-        let rest = CheckRest::kept(check.rest.as_ref());
+        let passthrough = CheckPassthrough::from_stored(check.passthrough.as_ref());
         // The tags are the service's, and stay an empty list if they were sent as one.
         let tags = service.and_then(|service| {
-            let sent_empty = || ServiceRest::kept(service.rest.as_ref()).tags;
-            filled(texts(&service.tags)).or_else(sent_empty)
+            let sent_empty = || ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
+            non_empty(tags_to_wire(&service.tags)).or_else(sent_empty)
         });
         Self {
             id: check.id.as_str().into(),
-            definition: rest.definition.with(check.definition.as_deref()),
-            exposed_port: rest.exposed_port,
-            interval: rest.interval,
+            definition: passthrough
+                .definition
+                .with_model(check.definition.as_deref()),
+            exposed_port: passthrough.exposed_port,
+            interval: passthrough.interval,
             name: (&*check.name).into(),
             node: node.into(),
             notes: (&*check.notes).into(),
@@ -171,7 +177,7 @@ impl<'a> HealthCheck<'a> {
             service_name: service.map_or("", |service| service.name.as_str()).into(),
             service_tags: tags,
             status: check.status.as_str().into(),
-            timeout: rest.timeout,
+            timeout: passthrough.timeout,
             check_type: check.check_type.as_str().into(),
             ..Self::default()
         }
@@ -180,7 +186,7 @@ impl<'a> HealthCheck<'a> {
 
 impl<'a> HealthCheckDefinition<'a> {
     /// Clears the fields that [`CheckDefinition`] stores, leaving the passthrough fields.
-    pub(super) fn unmodelled(self) -> Self {
+    pub(super) fn into_passthrough(self) -> Self {
         Self {
             deregister_critical_service_after: 0,
             header: self.header.filter(|header| header.0.is_empty()),
@@ -195,7 +201,7 @@ impl<'a> HealthCheckDefinition<'a> {
     }
 
     /// Fills in the fields that the catalog stores.
-    fn with(self, definition: Option<&'a CheckDefinition>) -> Self {
+    fn with_model(self, definition: Option<&'a CheckDefinition>) -> Self {
         let Some(definition) = definition else {
             return self;
         };
@@ -210,7 +216,7 @@ impl<'a> HealthCheckDefinition<'a> {
                 definition.deregister_critical_service_after,
             ),
             http: (&*definition.http).into(),
-            header: filled(header).map(Map).or(self.header),
+            header: non_empty(header).map(Map).or(self.header),
             interval: nanoseconds(definition.interval),
             method: (&*definition.method).into(),
             tcp: (&*definition.tcp).into(),
@@ -222,19 +228,19 @@ impl<'a> HealthCheckDefinition<'a> {
 }
 
 /// Formats a node ID for a row, or returns an empty string if there is none.
-pub(super) fn id_of<'a>(id: Option<NodeId>) -> Text<'a> {
+pub(super) fn id_to_wire<'a>(id: Option<NodeId>) -> Text<'a> {
     id.map(|id| id.to_string()).unwrap_or_default().into()
 }
 
 /// Converts metadata for a row; nil if it is empty.
-pub(crate) fn meta_of(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
+pub(crate) fn meta_to_wire(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
     let pairs = meta.iter().map(|(key, value)| (key.into(), value.into()));
     let pairs: Vec<_> = pairs.collect();
     (!pairs.is_empty()).then_some(Map(pairs))
 }
 
 /// Converts a node's tagged addresses for a row; nil if there are none.
-pub(super) fn addresses_of(node: &Model) -> Option<Map<'_, Text<'_>>> {
+pub(super) fn tagged_addresses_to_wire(node: &Model) -> Option<Map<'_, Text<'_>>> {
     let pairs = node.tagged_addresses.iter();
     let pairs = pairs.map(|(name, address)| ((&**name).into(), address.to_string().into()));
     let pairs: Vec<_> = pairs.collect();
@@ -242,12 +248,12 @@ pub(super) fn addresses_of(node: &Model) -> Option<Map<'_, Text<'_>>> {
 }
 
 /// Borrows tags for a row, in their registered order.
-pub(super) fn texts(tags: &[std::sync::Arc<str>]) -> Vec<Text<'_>> {
+pub(super) fn tags_to_wire(tags: &[std::sync::Arc<str>]) -> Vec<Text<'_>> {
     tags.iter().map(|tag| (&**tag).into()).collect()
 }
 
 /// Turns an empty list into nil.
-pub(crate) fn filled<T>(list: Vec<T>) -> Option<Vec<T>> {
+pub(crate) fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 

@@ -43,19 +43,19 @@ macro_rules! record {
             use herald_base::msgpack::{Reader, Writer};
 
             impl<'a> Fields<'a> for $name $(<$life>)? {
-                fn take(&mut self, key: &[u8], from: &mut Reader<'a>) -> Result<bool, DecodeError> {
+                fn decode_field(&mut self, key: &[u8], from: &mut Reader<'a>) -> Result<bool, DecodeError> {
                     $(if key == $key.as_bytes() {
                         self.$field = Decode::read(from).map_err(|error| error.at($key))?;
                         return Ok(true);
                     })*
-                    Ok(false $(|| self.$part.take(key, from)?)?)
+                    Ok(false $(|| self.$part.decode_field(key, from)?)?)
                 }
 
-                fn give<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>) {
+                fn collect_fields<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>) {
                     $(if record!(@is_sent self.$field, $($later)?) {
                         fields.push(($key, &self.$field));
                     })*
-                    $(self.$part.give(fields);)?
+                    $(self.$part.collect_fields(fields);)?
                 }
             }
 
@@ -132,8 +132,8 @@ pub use record;
 pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, DecodeError> {
     let mut fields = T::default();
     for _ in 0..reader.map()? {
-        let key = reader.octets()?;
-        if !fields.take(key, reader)? {
+        let key = reader.bytes()?;
+        if !fields.decode_field(key, reader)? {
             reader.skip()?;
         }
     }
@@ -148,7 +148,7 @@ pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
 /// Encodes a record that embeds others as one map with sorted keys.
 pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
     let mut fields = Vec::with_capacity(24);
-    record.give(&mut fields);
+    record.collect_fields(&mut fields);
     fields.sort_unstable_by_key(|(key, _)| *key);
     writer.map(fields.len());
     write_pairs(&fields, writer);
@@ -157,7 +157,7 @@ pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>
 /// Encodes keys and values without the map header.
 pub(crate) fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
     for (key, value) in fields {
-        writer.text(key);
+        writer.string(key);
         value.write(writer);
     }
 }
@@ -183,9 +183,9 @@ const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
 }
 
 /// Encodes a key at compile time, so that writing it is a single fixed-size copy.
-pub const fn key<const OCTETS: usize>(key: &str) -> [u8; OCTETS] {
+pub const fn key<const BYTES: usize>(key: &str) -> [u8; BYTES] {
     assert!(key.len() < 32, "key is too long for a fixstr");
-    let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; OCTETS];
+    let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; BYTES];
     encoded.split_at_mut(1).1.copy_from_slice(key.as_bytes());
     encoded
 }

@@ -27,7 +27,7 @@ record! {
         "TagFilter" tag_filter: bool,
         // Set by herald agents, which want the instances on unreachable nodes that other callers do
         // not get.
-        "Doubted" doubted: bool [later],
+        "Doubted" include_unreachable: bool [later],
         "HealthFilterType" health_filter: i64 [later],
         flatten { options: QueryOptions<'a> }
     }
@@ -74,7 +74,7 @@ record! {
 
 record! {
     /// A deregistration from a herald agent, which includes its node ID.
-    OwnDeregisterRequest<'a> {
+    AgentDeregisterRequest<'a> {
         "NodeID" node_id: Text<'a> [later],
         flatten { request: DeregisterRequest<'a> }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
-use super::value::{Blob, Map, Part, Raw, Text};
+use super::value::{Blob, Map, Raw, RawStruct, Text};
 
 /// The schemas of records by name, for other schemas to refer to.
 pub type Named = BTreeMap<&'static str, Json>;
@@ -81,7 +81,7 @@ scalars! {
     Blob<'_> => {"type": ["string", "null"], "contentEncoding": "base64"};
     f64 => {"type": "number"};
     bool => {"type": "boolean"};
-    Raw<'_>, Part<'_> => {};
+    Raw<'_>, RawStruct<'_> => {};
 }
 
 impl<T: Schema> Schema for Option<T> {

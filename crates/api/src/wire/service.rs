@@ -3,9 +3,9 @@
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_types::{Datacenter, Service, Status};
 
-use super::node::{addresses_of, filled, id_of, meta_of, texts};
-use super::rest::{RestRecord as _, ServiceRest};
-use super::{HealthCheck, Map, Node, Part, Raw, Text, record};
+use super::node::{id_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire};
+use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
+use super::{HealthCheck, Map, Node, Raw, RawStruct, Text, record};
 
 record! {
     /// A service on a node.
@@ -59,7 +59,7 @@ record! {
     ServiceConnect<'a> {
         "Native" native: bool => omit_zero,
         "SidecarService" sidecar_service: Raw<'a> => hidden,
-        "PeerMeta" peer_meta: Part<'a> [later] => hidden,
+        "PeerMeta" peer_meta: RawStruct<'a> [later] => hidden,
     }
 }
 
@@ -74,12 +74,12 @@ record! {
         "LocalServicePort" local_service_port: i64,
         "MeshGateway" mesh_gateway: MeshGateway<'a>,
         "Upstreams" upstreams: Raw<'a>,
-        "AccessLogs" access_logs: Part<'a> [later],
+        "AccessLogs" access_logs: RawStruct<'a> [later],
         "EnvoyExtensions" envoy_extensions: Raw<'a> [later],
         "LocalServiceSocketPath" local_service_socket_path: Text<'a> [later],
         "Mode" mode: Text<'a> [later],
         "MutualTLSMode" mutual_tls_mode: Text<'a> [later],
-        "TransparentProxy" transparent: Part<'a> [later],
+        "TransparentProxy" transparent: RawStruct<'a> [later],
     }
 }
 
@@ -133,7 +133,7 @@ record! {
         "Service" service: Option<NodeService<'a>>,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
         // Whether the node is marked unreachable. Sent only to herald agents that request it.
-        "Doubted" doubted: bool [later] => hidden,
+        "Doubted" unreachable: bool [later] => hidden,
     }
 }
 
@@ -147,29 +147,29 @@ impl<'a> NodeService<'a> {
         Self {
             create_index: instance.create_index.0,
             modify_index: instance.modify_index.0,
-            ..Self::plain(&instance.service)
+            ..Self::from_model(&instance.service)
         }
     }
 
     /// Creates the row for a service, without indexes.
-    pub fn plain(service: &'a Service) -> Self {
-        let rest = ServiceRest::kept(service.rest.as_ref());
+    pub fn from_model(service: &'a Service) -> Self {
+        let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
         Self {
             address: service.address.to_string().into(),
-            connect: rest.connect,
+            connect: passthrough.connect,
             enable_tag_override: service.enable_tag_override,
             id: service.id.as_str().into(),
-            kind: rest.kind,
-            locality: rest.locality,
-            meta: meta_of(&service.meta).or(rest.meta),
+            kind: passthrough.kind,
+            locality: passthrough.locality,
+            meta: meta_to_wire(&service.meta).or(passthrough.meta),
             port: service.port.into(),
-            proxy: rest.proxy,
+            proxy: passthrough.proxy,
             service: service.name.as_str().into(),
-            socket_path: rest.socket_path,
+            socket_path: passthrough.socket_path,
             tagged_addresses: Some(addresses(service)),
-            tags: Some(texts(&service.tags))
+            tags: Some(tags_to_wire(&service.tags))
                 .filter(|tags| service.enable_tag_override || !tags.is_empty())
-                .or(rest.tags),
+                .or(passthrough.tags),
             weights: Some(service.weights.into()),
             ..Self::default()
         }
@@ -198,31 +198,31 @@ impl<'a> ServiceNode<'a> {
         datacenter: &'a Datacenter,
     ) -> Self {
         let (node, service) = (&*entry.node, &*instance.service);
-        let rest = ServiceRest::kept(service.rest.as_ref());
+        let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
         Self {
             address: node.address.to_string().into(),
             create_index: instance.create_index.0,
             datacenter: datacenter.as_str().into(),
-            id: id_of(node.id),
+            id: id_to_wire(node.id),
             modify_index: instance.modify_index.0,
             node: node.name.as_str().into(),
-            node_meta: meta_of(&node.meta),
+            node_meta: meta_to_wire(&node.meta),
             service_address: service.address.to_string().into(),
-            service_connect: rest.connect,
+            service_connect: passthrough.connect,
             service_enable_tag_override: service.enable_tag_override,
             service_id: service.id.as_str().into(),
-            service_kind: rest.kind,
-            service_locality: rest.locality,
+            service_kind: passthrough.kind,
+            service_locality: passthrough.locality,
             // Empty rather than nil, unlike all other metadata, because Consul copies this map.
-            service_meta: Some(meta_of(&service.meta).unwrap_or_else(|| Map(Vec::new()))),
+            service_meta: Some(meta_to_wire(&service.meta).unwrap_or_else(|| Map(Vec::new()))),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),
-            service_proxy: rest.proxy,
-            service_socket_path: rest.socket_path,
+            service_proxy: passthrough.proxy,
+            service_socket_path: passthrough.socket_path,
             service_tagged_addresses: Some(addresses(service)).filter(|all| !all.0.is_empty()),
-            service_tags: Some(texts(&service.tags)),
+            service_tags: Some(tags_to_wire(&service.tags)),
             service_weights: service.weights.into(),
-            tagged_addresses: addresses_of(node),
+            tagged_addresses: tagged_addresses_to_wire(node),
         }
     }
 }
@@ -230,15 +230,15 @@ impl<'a> ServiceNode<'a> {
 impl<'a> CheckServiceNode<'a> {
     /// Creates the row for a catalog instance, with the node's checks before its own.
     pub fn new(entry: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
-        let of_node = entry.node_checks().map(|check| (check, None));
-        let own = instance.checks.iter().map(|check| (check, Some(instance)));
-        let checks = of_node.chain(own);
+        let node_checks = entry.node_checks().map(|check| (check, None));
+        let service_checks = instance.checks.iter().map(|check| (check, Some(instance)));
+        let checks = node_checks.chain(service_checks);
         let checks = checks.map(|(check, owner)| HealthCheck::new(entry, check, owner));
         Self {
-            checks: filled(checks.collect()),
+            checks: non_empty(checks.collect()),
             node: Some(Node::new(entry, datacenter)),
             service: Some(NodeService::new(instance)),
-            doubted: false,
+            unreachable: false,
         }
     }
 
@@ -317,7 +317,7 @@ record! {
 impl<'a> AgentService<'a> {
     /// Creates the row for `service`, without a content hash.
     pub fn new(service: &'a Service) -> Self {
-        let row = NodeService::plain(service);
+        let row = NodeService::from_model(service);
         Self {
             kind: row.kind,
             id: row.id,

@@ -11,11 +11,11 @@ use crate::methods::coordinate::{
     CoordinateRecord, CoordinateUpdate, DatacenterRecord, LocationRecord,
 };
 
-fn read<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeError> {
-    T::read(&mut Reader::new(octets))
+fn read<'a, T: Decode<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
+    T::read(&mut Reader::new(bytes))
 }
 
-fn written(value: &impl Encode) -> Vec<u8> {
+fn to_msgpack(value: &impl Encode) -> Vec<u8> {
     let mut out = Vec::new();
     value.write(&mut Writer::old(&mut out));
     out
@@ -26,7 +26,7 @@ fn field(name: &str, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut writer = Writer::old(&mut out);
     writer.map(1);
-    writer.text(name);
+    writer.string(name);
     writer.raw(value);
     out
 }
@@ -44,23 +44,23 @@ fn nils(count: usize) -> Vec<u8> {
 
 /// Decodes a record and encodes it again, or returns `None` if it is invalid. Callers compare the
 /// bytes, because NaN is not equal to itself.
-fn settle<'a, T: Decode<'a> + Encode>(octets: &'a [u8]) -> Option<Vec<u8>> {
-    Some(written(&read::<T>(octets).ok()?))
+fn reencode<'a, T: Decode<'a> + Encode>(bytes: &'a [u8]) -> Option<Vec<u8>> {
+    Some(to_msgpack(&read::<T>(bytes).ok()?))
 }
 
 macro_rules! settle_all {
     ($octets:ident: $($record:ty),* $(,)?) => {
         $(
-            if let Some(first) = settle::<$record>($octets) {
-                assert_eq!(settle::<$record>(&first), Some(first.clone()), stringify!($record));
+            if let Some(first) = reencode::<$record>($octets) {
+                assert_eq!(reencode::<$record>(&first), Some(first.clone()), stringify!($record));
             }
         )*
     };
 }
 
 /// Asserts that re-encoding is idempotent for every record of this module.
-fn settle_each(octets: &[u8]) {
-    settle_all!(octets:
+fn assert_reencoding_is_stable(bytes: &[u8]) {
+    settle_all!(bytes:
         CheckServiceNode<'_>, CheckServiceNodesReply<'_>, CoordinateRecord, CoordinateUpdate<'_>,
         DatacenterRecord, DatacenterRequest<'_>, DeregisterRequest<'_>, EventFireRequest<'_>,
         HealthCheck<'_>, HealthCheckDefinition<'_>, HealthChecksReply<'_>, KeyringReply<'_>,
@@ -143,7 +143,7 @@ const NAMES: &[&str] = &[
     "Weights",
 ];
 
-fn plain() -> impl Strategy<Value = Vec<u8>> {
+fn scalar() -> impl Strategy<Value = Vec<u8>> {
     let text = prop_oneof![
         any::<String>().prop_map(String::into_bytes),
         vec(any::<u8>(), 0..9)
@@ -155,9 +155,9 @@ fn plain() -> impl Strategy<Value = Vec<u8>> {
         (0..3_u8).prop_map(|it| vec![it]),
         any::<u64>().prop_map(|it| [&[0xcf][..], &it.to_be_bytes()].concat()),
         any::<u64>().prop_map(|it| [&[0xcb][..], &it.to_be_bytes()].concat()),
-        text.prop_map(|octets| {
+        text.prop_map(|bytes| {
             let mut out = Vec::new();
-            Writer::old(&mut out).octets(&octets);
+            Writer::old(&mut out).bytes(&bytes);
             out
         }),
     ]
@@ -165,7 +165,7 @@ fn plain() -> impl Strategy<Value = Vec<u8>> {
 
 /// Generates a value whose maps use real field names.
 fn value() -> impl Strategy<Value = Vec<u8>> {
-    plain().prop_recursive(4, 48, 6, |inner| {
+    scalar().prop_recursive(4, 48, 6, |inner| {
         let pair = (0..NAMES.len(), inner.clone());
         let list = vec(inner, 0..4).prop_map(|items| {
             let mut out = Vec::new();
@@ -181,7 +181,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
             let mut writer = Writer::old(&mut out);
             writer.map(pairs.len());
             for (name, value) in pairs {
-                writer.text(NAMES[name]);
+                writer.string(NAMES[name]);
                 writer.raw(&value);
             }
             out
@@ -192,18 +192,18 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_octets_are_read_or_refused(octets in vec(any::<u8>(), 0..120)) {
-        settle_each(&octets);
+    fn arbitrary_bytes_decode_or_fail(bytes in vec(any::<u8>(), 0..120)) {
+        assert_reencoding_is_stable(&bytes);
     }
 
     #[test]
-    fn any_values_are_read_or_refused(octets in value()) {
-        settle_each(&octets);
+    fn arbitrary_values_decode_or_fail(bytes in value()) {
+        assert_reencoding_is_stable(&bytes);
     }
 
     #[test]
-    fn a_cut_record_is_refused(length in any::<prop::sample::Index>()) {
-        let whole = written(&RegisterRequest {
+    fn truncated_record_is_rejected(length in any::<prop::sample::Index>()) {
+        let whole = to_msgpack(&RegisterRequest {
             node: "n1".into(),
             service: Some(NodeService::default()),
             checks: Some(vec![HealthCheck::default()]),
@@ -215,41 +215,41 @@ proptest! {
 }
 
 #[test]
-fn a_record_takes_nil_for_every_field_and_for_itself() {
+fn nil_decodes_as_the_default_record_or_field() {
     for empty in [&[0xc0][..], &[0x80]] {
         let request: RegisterRequest<'_> = read(empty).unwrap();
         assert_eq!(request, RegisterRequest::default());
     }
-    let mut octets = Vec::new();
-    let mut writer = Writer::old(&mut octets);
+    let mut bytes = Vec::new();
+    let mut writer = Writer::old(&mut bytes);
     writer.map(NAMES.len());
     for name in NAMES {
-        writer.text(name);
+        writer.string(name);
         writer.nil();
     }
-    let request: RegisterRequest<'_> = read(&octets).unwrap();
+    let request: RegisterRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request, RegisterRequest::default());
-    let coordinate: CoordinateRecord = read(&octets).unwrap();
+    let coordinate: CoordinateRecord = read(&bytes).unwrap();
     assert_eq!(coordinate, CoordinateRecord::default());
 }
 
 #[test]
-fn names_of_fields_are_told_apart_by_case_and_unknown_ones_are_skipped() {
-    let octets = field("node", b"\xa1x");
-    let request: NodeRequest<'_> = read(&octets).unwrap();
+fn field_names_are_case_sensitive_and_unknown_ones_are_skipped() {
+    let bytes = field("node", b"\xa1x");
+    let request: NodeRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request.node, "");
-    let octets = field("QueryOptions", b"\x81\xa5Token\xa1x");
-    let request: NodeRequest<'_> = read(&octets).unwrap();
+    let bytes = field("QueryOptions", b"\x81\xa5Token\xa1x");
+    let request: NodeRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request.options.token, "");
 }
 
 #[test]
-fn fields_of_embedded_records_stand_beside_the_others_in_order() {
-    let octets = written(&NodeRequest::default());
-    let mut reader = Reader::new(&octets);
+fn embedded_fields_are_flattened_in_sorted_order() {
+    let bytes = to_msgpack(&NodeRequest::default());
+    let mut reader = Reader::new(&bytes);
     let mut names = Vec::new();
     for _ in 0..reader.map().unwrap() {
-        names.push(reader.text().unwrap());
+        names.push(reader.string().unwrap());
         reader.skip().unwrap();
     }
     assert!(names.is_sorted() && names.contains(&"Node") && names.contains(&"Token"));
@@ -257,43 +257,43 @@ fn fields_of_embedded_records_stand_beside_the_others_in_order() {
 }
 
 #[test]
-fn numbers_may_stand_for_truth_values_and_nothing_else_may() {
+fn booleans_accept_numbers_but_not_strings() {
     for (value, expected) in [(0x00, false), (0x01, true), (0xc2, false), (0xc3, true)] {
-        let octets = field("SkipNodeUpdate", &[value]);
-        let request: RegisterRequest<'_> = read(&octets).unwrap();
+        let bytes = field("SkipNodeUpdate", &[value]);
+        let request: RegisterRequest<'_> = read(&bytes).unwrap();
         assert_eq!(request.skip_node_update, expected);
     }
-    let octets = field("SkipNodeUpdate", &[0xa0]);
+    let bytes = field("SkipNodeUpdate", &[0xa0]);
     assert_eq!(
-        read::<RegisterRequest<'_>>(&octets).unwrap_err().field,
+        read::<RegisterRequest<'_>>(&bytes).unwrap_err().field,
         "SkipNodeUpdate"
     );
 }
 
 #[test]
-fn text_and_octets_of_the_new_dialect_are_read() {
+fn str8_and_bin_formats_are_decoded() {
     let long = "x".repeat(40);
     let mut text = vec![0xd9, 40];
     text.extend_from_slice(long.as_bytes());
-    let octets = field("Node", &text);
-    assert_eq!(read::<NodeRequest<'_>>(&octets).unwrap().node, long);
-    let octets = field("Payload", b"\xc4\x02\xff\xfe");
-    let event: EventFireRequest<'_> = read(&octets).unwrap();
+    let bytes = field("Node", &text);
+    assert_eq!(read::<NodeRequest<'_>>(&bytes).unwrap().node, long);
+    let bytes = field("Payload", b"\xc4\x02\xff\xfe");
+    let event: EventFireRequest<'_> = read(&bytes).unwrap();
     assert_eq!(event.payload, [0xff, 0xfe]);
 }
 
 #[test]
-fn text_that_is_no_utf_8_is_replaced() {
-    let octets = field("Output", b"\xa4ok \xff");
-    let check: HealthCheck<'_> = read(&octets).unwrap();
+fn invalid_utf8_is_replaced() {
+    let bytes = field("Output", b"\xa4ok \xff");
+    let check: HealthCheck<'_> = read(&bytes).unwrap();
     assert_eq!(check.output, "ok \u{fffd}");
 }
 
 #[test]
-fn the_innermost_field_that_is_wrong_is_named() {
+fn error_names_the_innermost_field() {
     let service = field("Weights", &field("Passing", b"\xa1x"));
-    let octets = field("Service", &service);
-    let error = read::<RegisterRequest<'_>>(&octets).unwrap_err();
+    let bytes = field("Service", &service);
+    let error = read::<RegisterRequest<'_>>(&bytes).unwrap_err();
     assert_eq!(error.field, "Passing");
     assert!(error.to_string().starts_with("codec.decoder: "));
     // If the input is not a map, no field is named.
@@ -301,70 +301,70 @@ fn the_innermost_field_that_is_wrong_is_named() {
 }
 
 #[test]
-fn numbers_out_of_range_are_refused() {
+fn out_of_range_numbers_are_rejected() {
     for (name, value) in [
         ("MinQueryIndex", &[0xff][..]),
         ("MinQueryIndex", &[0xcb, 0x3f, 0xf0, 0, 0, 0, 0, 0, 0]),
         ("MaxQueryTime", &[0xcf, 0xff, 0, 0, 0, 0, 0, 0, 0]),
     ] {
-        let octets = field(name, value);
-        assert_eq!(read::<NodeRequest<'_>>(&octets).unwrap_err().field, name);
+        let bytes = field(name, value);
+        assert_eq!(read::<NodeRequest<'_>>(&bytes).unwrap_err().field, name);
     }
 }
 
 #[test]
-fn lists_and_maps_have_a_bound_that_is_named_with_the_field() {
-    let octets = field("Checks", &nils(4_096));
-    let request: RegisterRequest<'_> = read(&octets).unwrap();
+fn oversized_list_or_map_is_rejected_with_its_field() {
+    let bytes = field("Checks", &nils(4_096));
+    let request: RegisterRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request.checks.map(|checks| checks.len()), Some(4_096));
-    let octets = field("Checks", &nils(4_097));
-    let error = read::<RegisterRequest<'_>>(&octets).unwrap_err();
+    let bytes = field("Checks", &nils(4_097));
+    let error = read::<RegisterRequest<'_>>(&bytes).unwrap_err();
     let text = error.to_string();
     assert!(text.contains("Checks") && text.contains("4097") && text.contains("4096"));
     let mut map = vec![0xde, 0x10, 0x01];
     map.resize(map.len() + 2 * 4_097, 0xc0);
-    let octets = field("NodeMeta", &map);
+    let bytes = field("NodeMeta", &map);
     assert_eq!(
-        read::<RegisterRequest<'_>>(&octets).unwrap_err().field,
+        read::<RegisterRequest<'_>>(&bytes).unwrap_err().field,
         "NodeMeta"
     );
 }
 
 #[test]
-fn a_count_that_the_input_cannot_hold_is_refused() {
+fn length_beyond_the_input_is_rejected() {
     for count in [&[0xdd, 0xff, 0xff, 0xff, 0xff][..], &[0xdc, 0x0f, 0xff]] {
-        let octets = field("Checks", count);
-        assert!(read::<RegisterRequest<'_>>(&octets).is_err());
+        let bytes = field("Checks", count);
+        assert!(read::<RegisterRequest<'_>>(&bytes).is_err());
     }
 }
 
 #[test]
-fn deep_values_are_refused_where_they_are_skipped_or_carried() {
+fn deeply_nested_skipped_or_opaque_values_are_rejected() {
     let deep = [vec![0x91; 10_000], vec![0xc0]].concat();
-    let octets = field("Nobody knows", &deep);
-    assert!(read::<RegisterRequest<'_>>(&octets).is_err());
-    let octets = field("Service", &field("Proxy", &field("Config", &deep)));
-    let error = read::<RegisterRequest<'_>>(&octets).unwrap_err();
+    let bytes = field("Nobody knows", &deep);
+    assert!(read::<RegisterRequest<'_>>(&bytes).is_err());
+    let bytes = field("Service", &field("Proxy", &field("Config", &deep)));
+    let error = read::<RegisterRequest<'_>>(&bytes).unwrap_err();
     assert_eq!(error.field, "Config");
 }
 
 #[test]
-fn what_is_said_of_a_mesh_is_carried_as_it_came() {
+fn mesh_config_is_passed_through_unchanged() {
     let config = b"\x82\xa1b\x01\xa1a\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00";
-    let octets = field("Config", config);
-    let proxy: Proxy<'_> = read(&octets).unwrap();
-    let octets = written(&proxy);
-    assert!(octets.windows(config.len()).any(|part| part == config));
+    let bytes = field("Config", config);
+    let proxy: Proxy<'_> = read(&bytes).unwrap();
+    let bytes = to_msgpack(&proxy);
+    assert!(bytes.windows(config.len()).any(|part| part == config));
 }
 
 #[test]
-fn the_later_of_two_fields_of_one_name_counts() {
-    let octets = b"\x82\xa4Node\xa1a\xa4Node\xa1b";
-    assert_eq!(read::<NodeRequest<'_>>(octets).unwrap().node, "b");
+fn last_duplicate_field_wins() {
+    let bytes = b"\x82\xa4Node\xa1a\xa4Node\xa1b";
+    assert_eq!(read::<NodeRequest<'_>>(bytes).unwrap().node, "b");
 }
 
 #[test]
-fn maps_are_written_in_the_order_of_their_keys() {
+fn maps_are_encoded_in_key_order() {
     let map: Map<'_, Text<'_>> = Map(vec![("b".into(), "1".into()), ("a".into(), "2".into())]);
-    assert_eq!(written(&map), b"\x82\xa1a\xa12\xa1b\xa11");
+    assert_eq!(to_msgpack(&map), b"\x82\xa1a\xa12\xa1b\xa11");
 }

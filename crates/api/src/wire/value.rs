@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use itertools::Itertools as _;
 
 use herald_base::msgpack::{ReadError, Reader, Writer};
-use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, WEIGHT_MAX};
+use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, MAX_WEIGHT};
 
 /// Maximum number of entries in a list or map of a request. Some records are a hundred times larger
 /// in memory than their shortest encoding.
-const ENTRIES_MAX: usize = 4_096;
+const MAX_ENTRIES: usize = 4_096;
 
 /// A Go string. Invalid UTF-8 is replaced when it is decoded.
 pub type Text<'a> = Cow<'a, str>;
@@ -26,17 +26,17 @@ pub struct DecodeError {
     pub(crate) field: &'static str,
     /// Why decoding failed.
     #[source]
-    pub(crate) reason: Mistake,
+    pub(crate) reason: DecodeErrorKind,
 }
 
 /// Why a field could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Mistake {
+pub enum DecodeErrorKind {
     /// The value is malformed or has the wrong type.
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The list or map has too many entries.
-    #[error("{count} entries, at most {ENTRIES_MAX} are read")]
+    #[error("{count} entries, at most {MAX_ENTRIES} are read")]
     Entries {
         /// The number of entries.
         count: usize,
@@ -46,7 +46,7 @@ pub enum Mistake {
     Rows(#[from] FragmentError),
 }
 
-impl<E: Into<Mistake>> From<E> for DecodeError {
+impl<E: Into<DecodeErrorKind>> From<E> for DecodeError {
     fn from(reason: E) -> Self {
         Self {
             field: "",
@@ -56,9 +56,9 @@ impl<E: Into<Mistake>> From<E> for DecodeError {
 }
 
 /// Checks the length of a list or map of `T` against the limits, and returns it.
-pub fn bounded<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistake> {
-    match &mut reader.allowance {
-        None if count > ENTRIES_MAX => return Err(Mistake::Entries { count }),
+pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, DecodeErrorKind> {
+    match &mut reader.entry_budget {
+        None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries { count }),
         None => {}
         Some(left) => {
             // A record weighs as much as a fragment entry, and a string as much as one of its tags.
@@ -77,9 +77,9 @@ pub fn bounded<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistak
 
 /// Creates a reader for a server's response. Its lists may be longer than a request's, but share
 /// one total limit.
-pub(super) fn answer_reader(answer: &[u8]) -> Reader<'_> {
-    let mut reader = Reader::new(answer);
-    reader.allowance = Some(WEIGHT_MAX);
+pub(super) fn response_reader(response: &[u8]) -> Reader<'_> {
+    let mut reader = Reader::new(response);
+    reader.entry_budget = Some(MAX_WEIGHT);
     reader
 }
 
@@ -91,20 +91,20 @@ pub fn encode(value: &impl Encode) -> Vec<u8> {
 }
 
 /// Decodes one value.
-pub fn decode<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeError> {
-    T::read(&mut Reader::new(octets))
+pub fn decode<'a, T: Decode<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
+    T::read(&mut Reader::new(bytes))
 }
 
 /// Decodes a server's whole response.
-pub fn decode_answer<'a, T: Decode<'a>>(answer: &'a [u8]) -> Result<T, DecodeError> {
-    T::read(&mut answer_reader(answer))
+pub fn decode_response<'a, T: Decode<'a>>(response: &'a [u8]) -> Result<T, DecodeError> {
+    T::read(&mut response_reader(response))
 }
 
 /// Returns a reader positioned at a field of a server's response. A missing field reads as nil.
-pub fn answer_field<'a>(answer: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
-    let mut reader = answer_reader(answer);
+pub fn response_field<'a>(response: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
+    let mut reader = response_reader(response);
     for _ in 0..reader.map()? {
-        if reader.octets()? == field.as_bytes() {
+        if reader.bytes()? == field.as_bytes() {
             return Ok(reader);
         }
         reader.skip()?;
@@ -143,22 +143,22 @@ pub trait Fields<'a>: Default {
     ///
     /// # Errors
     /// [`DecodeError`].
-    fn take(&mut self, key: &[u8], reader: &mut Reader<'a>) -> Result<bool, DecodeError>;
+    fn decode_field(&mut self, key: &[u8], reader: &mut Reader<'a>) -> Result<bool, DecodeError>;
     /// Appends the record's keys and values to `fields`.
-    fn give<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>);
+    fn collect_fields<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>);
 }
 
 impl<'a> Decode<'a> for Text<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let octets = reader.octets()?;
+        let bytes = reader.bytes()?;
         // Try strict validation first, because it is faster than the lossy conversion.
-        Ok(str::from_utf8(octets).map_or_else(|_| String::from_utf8_lossy(octets), Self::from))
+        Ok(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Self::from))
     }
 }
 
 impl Encode for Text<'_> {
     fn write(&self, writer: &mut Writer<'_>) {
-        writer.text(self);
+        writer.string(self);
     }
 }
 
@@ -183,20 +183,20 @@ impl Decode<'_> for String {
 
 impl Encode for String {
     fn write(&self, writer: &mut Writer<'_>) {
-        writer.text(self);
+        writer.string(self);
     }
 }
 
 /// Raw bytes, which need not be UTF-8.
 impl<'a> Decode<'a> for &'a [u8] {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        Ok(reader.octets()?)
+        Ok(reader.bytes()?)
     }
 }
 
 impl Encode for &[u8] {
     fn write(&self, writer: &mut Writer<'_>) {
-        writer.octets(self);
+        writer.bytes(self);
     }
 }
 
@@ -206,13 +206,13 @@ pub struct Blob<'a>(pub Cow<'a, [u8]>);
 
 impl<'a> Decode<'a> for Blob<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        Ok(Self(reader.octets()?.into()))
+        Ok(Self(reader.bytes()?.into()))
     }
 }
 
 impl Encode for Blob<'_> {
     fn write(&self, writer: &mut Writer<'_>) {
-        writer.octets_or_nil(&self.0);
+        writer.bytes_or_nil(&self.0);
     }
 }
 
@@ -223,7 +223,7 @@ pub struct Encoded(pub Vec<u8>);
 impl Encoded {
     /// Decodes the value with the limits of a server's response.
     pub fn decode<'a, T: Decode<'a>>(&'a self) -> Result<T, DecodeError> {
-        decode_answer(&self.0)
+        decode_response(&self.0)
     }
 }
 
@@ -323,7 +323,7 @@ impl<T: Encode> Encode for Box<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Vec<T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        (0..bounded::<T>(reader.array()?, reader)?)
+        (0..check_length::<T>(reader.array()?, reader)?)
             .map(|_| T::read(reader))
             .collect()
     }
@@ -340,10 +340,10 @@ impl<T: Encode> Encode for Vec<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let pairs = (0..bounded::<T>(reader.map()?, reader)?)
+        let pairs = (0..check_length::<T>(reader.map()?, reader)?)
             .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
         let mut pairs = pairs.collect::<Result<Vec<_>, DecodeError>>()?;
-        if reader.allowance.is_some() {
+        if reader.entry_budget.is_some() {
             // Go writes maps in random order, but equal responses must produce equal JSON.
             pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
         }
@@ -355,7 +355,7 @@ impl<T: Encode> Encode for Map<'_, T> {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.map(self.0.len());
         let write = |(key, value): &(Text<'_>, T)| {
-            writer.text(key);
+            writer.string(key);
             value.write(writer);
         };
         // The catalog's maps are already sorted.
@@ -370,17 +370,17 @@ impl<T: Encode> Encode for Map<'_, T> {
 /// An opaque struct that is passed through unchanged. It is dropped if all of its fields are zero,
 /// because agents send such structs too.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Part<'a>(pub Raw<'a>);
+pub struct RawStruct<'a>(pub Raw<'a>);
 
-impl<'a> Decode<'a> for Part<'a> {
+impl<'a> Decode<'a> for RawStruct<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let value = Raw::read(reader)?;
-        let says_nothing = is_zero_value(&mut Reader::new(&value.0))?;
-        Ok(Self(if says_nothing { Raw::default() } else { value }))
+        let is_zero = is_zero_value(&mut Reader::new(&value.0))?;
+        Ok(Self(if is_zero { Raw::default() } else { value }))
     }
 }
 
-impl Encode for Part<'_> {
+impl Encode for RawStruct<'_> {
     fn write(&self, writer: &mut Writer<'_>) {
         self.0.write(writer);
     }
@@ -389,7 +389,7 @@ impl Encode for Part<'_> {
 /// Returns whether the next value is a Go zero value. A struct is zero if all of its fields are.
 pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     // An empty map or list is neither a struct nor nil, so it is not zero.
-    Ok(match reader.rest().first() {
+    Ok(match reader.remaining().first() {
         None => true,
         Some(0x00 | 0xa0 | 0xc0 | 0xc2) => {
             reader.skip()?;

@@ -3,7 +3,7 @@
 use herald_store::catalog::{Deregistration, Registration};
 use herald_types::Check;
 
-use super::node::{addresses_of, filled, id_of, meta_of};
+use super::node::{id_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire};
 use super::{DeregisterRequest, HealthCheck, NodeService, RegisterRequest};
 
 impl<'a> RegisterRequest<'a> {
@@ -14,20 +14,20 @@ impl<'a> RegisterRequest<'a> {
         let service = registration.service.as_ref();
         let check = |check: &'a Check| {
             let owner = service.filter(|it| check.service_id.as_ref() == Some(&it.id));
-            HealthCheck::plain(check, node.name.as_str(), owner)
+            HealthCheck::from_model(check, node.name.as_str(), owner)
         };
         let mut checks: Vec<_> = registration.checks.iter().map(check).collect();
         let single = checks.pop_if(|_| registration.checks.len() == 1);
         Self {
             address: node.address.to_string().into(),
             check: single,
-            checks: filled(checks),
-            id: id_of(node.id),
+            checks: non_empty(checks),
+            id: id_to_wire(node.id),
             node: node.name.as_str().into(),
-            node_meta: meta_of(&node.meta),
-            service: service.map(NodeService::plain),
+            node_meta: meta_to_wire(&node.meta),
+            service: service.map(NodeService::from_model),
             skip_node_update: registration.skip_node_update,
-            tagged_addresses: addresses_of(node),
+            tagged_addresses: tagged_addresses_to_wire(node),
             ..Self::default()
         }
     }
@@ -35,8 +35,8 @@ impl<'a> RegisterRequest<'a> {
 
 impl<'a> DeregisterRequest<'a> {
     /// Creates the request, without datacenter and token.
-    pub fn new(what: &'a Deregistration) -> Self {
-        let (node, service_id, check_id) = match what {
+    pub fn new(target: &'a Deregistration) -> Self {
+        let (node, service_id, check_id) = match target {
             Deregistration::Node(node) => (node, "", ""),
             Deregistration::Service(node, id) => (node, id.as_str(), ""),
             Deregistration::Check(node, id) => (node, "", id.as_str()),

@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use listenfd::ListenFd;
 
 /// Prefix of the name under which an agent stores its sockets.
-const STORED: &str = "herald-stored-";
+const STORE_NAME_PREFIX: &str = "herald-stored-";
 
 /// Inherited sockets that no listener has taken yet. Clones share them.
 #[derive(Clone, Default)]
-pub struct Sockets {
+pub struct InheritedSockets {
     inherited: Arc<Mutex<Vec<InheritedSocket>>>,
     /// The name under which new sockets are stored, or `None` if they are not stored.
     store_name: Option<String>,
@@ -37,13 +37,13 @@ struct InheritedSocket {
 
 #[derive(Debug)]
 enum Socket {
-    Datagrams(SocketAddr, UdpSocket),
-    Listener(SocketAddr, TcpListener),
+    Udp(SocketAddr, UdpSocket),
+    Tcp(SocketAddr, TcpListener),
     /// A descriptor that an agent cannot listen on.
     Other,
 }
 
-impl Sockets {
+impl InheritedSockets {
     /// Takes the sockets passed to this process, and unsets `LISTEN_FDS` and `LISTEN_PID` so that
     /// child processes do not claim them. Must be called before the first thread starts.
     pub fn from_environment() -> Self {
@@ -53,7 +53,7 @@ impl Sockets {
         let sockets = (0..found.len()).zip(names.chain(std::iter::repeat_with(String::new)));
         let sockets = sockets.map(|(index, name)| InheritedSocket {
             name,
-            socket: take(&mut found, index),
+            socket: take_socket(&mut found, index),
         });
         Self {
             inherited: Arc::new(Mutex::new(sockets.collect())),
@@ -63,24 +63,29 @@ impl Sockets {
 
     /// Closes every socket that is not bound to one of these addresses. `workers` threads read each
     /// UDP address.
-    pub fn keep(&mut self, datagrams: &[SocketAddr], listeners: &[SocketAddr], workers: usize) {
+    pub fn retain_configured(
+        &mut self,
+        datagrams: &[SocketAddr],
+        listeners: &[SocketAddr],
+        workers: usize,
+    ) {
         // Stored sockets fit only the layout they were bound for, so their name encodes it. An
         // ephemeral port differs at each start.
         let layout = crc32c::crc32c(format!("{datagrams:?} {listeners:?} {workers}").as_bytes());
         let has_fixed_ports = listeners.iter().all(|address| address.port() != 0);
-        self.store_name = has_fixed_ports.then(|| format!("{STORED}{layout:08x}"));
+        self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout:08x}"));
         self.release_outdated();
 
-        self.lock().retain(|handed| {
-            let is_wanted = match &handed.socket {
-                Socket::Datagrams(address, _) => datagrams.contains(address),
-                Socket::Listener(address, _) => listeners.contains(address),
+        self.lock().retain(|inherited| {
+            let is_wanted = match &inherited.socket {
+                Socket::Udp(address, _) => datagrams.contains(address),
+                Socket::Tcp(address, _) => listeners.contains(address),
                 Socket::Other => false,
             };
             if !is_wanted {
                 tracing::warn!(
                     target: "herald::agent",
-                    "closed a socket that was handed over, since nothing is configured to listen there: {handed}"
+                    "closed a socket that was handed over, since nothing is configured to listen there: {inherited}"
                 );
             }
             is_wanted
@@ -95,45 +100,46 @@ impl Sockets {
     }
 
     /// Takes the inherited UDP sockets bound to `address`.
-    pub fn datagrams(&self, address: SocketAddr) -> Vec<UdpSocket> {
-        let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Datagrams(at, _) if at == address);
-        let next = || match self.remove(is_it)? {
-            Socket::Datagrams(_, socket) => Some(socket),
+    pub fn take_udp(&self, address: SocketAddr) -> Vec<UdpSocket> {
+        let is_match = |inherited: &InheritedSocket| matches!(inherited.socket, Socket::Udp(bound, _) if bound == address);
+        let next = || match self.remove(is_match)? {
+            Socket::Udp(_, socket) => Some(socket),
             _ => None,
         };
         std::iter::from_fn(next).collect()
     }
 
     /// Takes the inherited TCP listener bound to `address`, if any.
-    pub fn listener(&self, address: SocketAddr) -> Option<TcpListener> {
-        let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Listener(at, _) if at == address);
-        match self.remove(is_it)? {
-            Socket::Listener(_, listener) => Some(listener),
+    pub fn take_tcp(&self, address: SocketAddr) -> Option<TcpListener> {
+        let is_match = |inherited: &InheritedSocket| matches!(inherited.socket, Socket::Tcp(bound, _) if bound == address);
+        match self.remove(is_match)? {
+            Socket::Tcp(_, listener) => Some(listener),
             _ => None,
         }
     }
 
     /// Closes the sockets stored by an agent with a different layout, both here and in systemd.
     fn release_outdated(&self) {
-        let is_outdated = |handed: &mut InheritedSocket| {
-            handed.name.starts_with(STORED) && Some(&handed.name) != self.store_name.as_ref()
+        let is_outdated = |inherited: &mut InheritedSocket| {
+            inherited.name.starts_with(STORE_NAME_PREFIX)
+                && Some(&inherited.name) != self.store_name.as_ref()
         };
         let names: BTreeSet<String> = self
             .lock()
             .extract_if(.., is_outdated)
-            .map(|handed| handed.name)
+            .map(|inherited| inherited.name)
             .collect();
         for name in names {
             notify::release(&name);
         }
     }
 
-    fn remove(&self, is_it: impl Fn(&InheritedSocket) -> bool) -> Option<Socket> {
+    fn remove(&self, is_match: impl Fn(&InheritedSocket) -> bool) -> Option<Socket> {
         let mut sockets = self.lock();
-        let index = sockets.iter().position(is_it)?;
-        let handed = sockets.remove(index);
-        tracing::info!(target: "herald::agent", "listening on a socket that was handed over: {handed}");
-        Some(handed.socket)
+        let index = sockets.iter().position(is_match)?;
+        let inherited = sockets.remove(index);
+        tracing::info!(target: "herald::agent", "listening on a socket that was handed over: {inherited}");
+        Some(inherited.socket)
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<InheritedSocket>> {
@@ -144,16 +150,16 @@ impl Sockets {
 }
 
 /// Takes the descriptor at `index`. Closes it unless it is a bound UDP or TCP socket.
-fn take(found: &mut ListenFd, index: usize) -> Socket {
+fn take_socket(found: &mut ListenFd, index: usize) -> Socket {
     if let Ok(Some(socket)) = found.take_udp_socket(index)
         && let Ok(address) = socket.local_addr()
     {
-        return Socket::Datagrams(address, socket);
+        return Socket::Udp(address, socket);
     }
     if let Ok(Some(listener)) = found.take_tcp_listener(index)
         && let Ok(address) = listener.local_addr()
     {
-        return Socket::Listener(address, listener);
+        return Socket::Tcp(address, listener);
     }
     if let Ok(Some(descriptor)) = found.take_raw_fd(index) {
         // This fails only if the descriptor is already closed.
@@ -165,8 +171,8 @@ fn take(found: &mut ListenFd, index: usize) -> Socket {
 impl fmt::Display for InheritedSocket {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.socket {
-            Socket::Datagrams(address, _) => write!(formatter, "{address} (udp)")?,
-            Socket::Listener(address, _) => write!(formatter, "{address} (tcp)")?,
+            Socket::Udp(address, _) => write!(formatter, "{address} (udp)")?,
+            Socket::Tcp(address, _) => write!(formatter, "{address} (tcp)")?,
             Socket::Other => formatter.write_str("neither UDP nor TCP")?,
         }
         if self.name.is_empty() {
@@ -176,7 +182,7 @@ impl fmt::Display for InheritedSocket {
     }
 }
 
-impl fmt::Debug for Sockets {
+impl fmt::Debug for InheritedSockets {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sockets = self.lock();
         let texts = sockets.iter().map(ToString::to_string);

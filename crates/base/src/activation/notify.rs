@@ -7,28 +7,28 @@ use nix::poll::{PollFd, PollFlags, poll};
 use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove, Ready};
 use sd_notify::{notify, notify_with_fds};
 
-use crate::log::optional;
+use crate::log::warn_if_unsupported;
 
 /// Maximum wait for the manager to process earlier messages.
-const BARRIER_MILLISECONDS: u16 = 2_000;
+const BARRIER_TIMEOUT_MS: u16 = 2_000;
 
 /// Reports that the sockets are open and the data directory is read.
 pub fn ready() {
-    optional("reporting readiness to systemd", notify(&[Ready]));
+    warn_if_unsupported("reporting readiness to systemd", notify(&[Ready]));
 }
 
 /// Sends the manager a copy of `socket`, which it passes to the next agent.
 pub(super) fn store(name: &str, socket: BorrowedFd<'_>) {
     // Without `FDPOLL=0`, systemd drops a socket at its first error.
     let stored = notify_with_fds(&[FdStore, FdName(name), Custom("FDPOLL=0")], &[socket]);
-    optional("storing sockets in systemd", stored);
+    warn_if_unsupported("storing sockets in systemd", stored);
 }
 
 /// Tells the manager to close its copies of the sockets called `name`, and waits until their ports
 /// are free.
 pub(super) fn release(name: &str) {
     let released = notify(&[FdStoreRemove, FdName(name)]).and_then(|()| barrier());
-    optional("releasing sockets in systemd", released);
+    warn_if_unsupported("releasing sockets in systemd", released);
 }
 
 /// Waits until the manager has acted on all earlier messages: it then closes the pipe.
@@ -38,7 +38,7 @@ fn barrier() -> io::Result<()> {
     drop(writer);
     poll(
         &mut [PollFd::new(reader.as_fd(), PollFlags::POLLIN)],
-        BARRIER_MILLISECONDS,
+        BARRIER_TIMEOUT_MS,
     )?;
     Ok(())
 }

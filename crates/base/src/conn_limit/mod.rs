@@ -1,7 +1,7 @@
 //! Limits a listener's connections, in total and per client address, so that one client cannot
 //! exhaust them.
 
-pub mod shares;
+pub mod quota;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Counts and limits open connections by client address.
 #[derive(Debug)]
-pub struct Clients {
-    census: Mutex<Census>,
-    all_max: usize,
-    of_client_max: Arc<AtomicUsize>,
+pub struct ConnectionLimiter {
+    counts: Mutex<ConnectionCounts>,
+    max_total: usize,
+    max_per_client: Arc<AtomicUsize>,
     /// The limit for a loopback address, if that is higher.
-    of_loopback_max: AtomicUsize,
+    max_per_loopback: AtomicUsize,
 }
 
 /// Maximum connections per address. Loopback has its own limit, since all local programs share that
@@ -37,14 +37,14 @@ impl ClientLimit {
 }
 
 #[derive(Debug, Default)]
-struct Census {
+struct ConnectionCounts {
     total: usize,
     by_ip: HashMap<IpAddr, usize>,
 }
 
 /// The limit that rejected a connection. The connection is not counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Full {
+pub enum LimitReached {
     /// The total limit.
     All,
     /// The limit for this address.
@@ -53,26 +53,26 @@ pub enum Full {
 
 /// A permit for one connection, released on drop.
 #[derive(Debug)]
-pub struct Place {
-    clients: Arc<Clients>,
+pub struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     ip: IpAddr,
 }
 
-impl Clients {
+impl ConnectionLimiter {
     /// Creates a limiter with a total limit and a per-address limit that may change at run time.
-    pub fn new(all_max: usize, of_client_max: Arc<AtomicUsize>) -> Arc<Self> {
+    pub fn new(max_total: usize, max_per_client: Arc<AtomicUsize>) -> Arc<Self> {
         Arc::new(Self {
-            census: Mutex::default(),
-            all_max,
-            of_client_max,
-            of_loopback_max: AtomicUsize::new(0),
+            counts: Mutex::default(),
+            max_total,
+            max_per_client,
+            max_per_loopback: AtomicUsize::new(0),
         })
     }
 
     /// Sets the per-address limit for new connections. Open connections are unaffected.
     pub fn set_limit(&self, limit: ClientLimit) {
-        self.of_client_max.store(limit.remote, Ordering::Relaxed);
-        self.of_loopback_max
+        self.max_per_client.store(limit.remote, Ordering::Relaxed);
+        self.max_per_loopback
             .store(limit.loopback, Ordering::Relaxed);
     }
 
@@ -80,40 +80,40 @@ impl Clients {
     /// address.
     ///
     /// # Errors
-    /// [`Full`].
-    pub fn enter(self: &Arc<Self>, ip: IpAddr) -> Result<Place, Full> {
+    /// [`LimitReached`].
+    pub fn try_acquire(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionPermit, LimitReached> {
         let ip = ip.to_canonical();
-        let mut census = self.lock();
-        if census.total >= self.all_max {
-            return Err(Full::All);
+        let mut counts = self.lock();
+        if counts.total >= self.max_total {
+            return Err(LimitReached::All);
         }
-        let of_client = census.by_ip.get(&ip).copied().unwrap_or_default();
-        if of_client >= self.of_client_max.load(Ordering::Relaxed)
-            && !(ip.is_loopback() && of_client < self.of_loopback_max.load(Ordering::Relaxed))
+        let client_count = counts.by_ip.get(&ip).copied().unwrap_or_default();
+        if client_count >= self.max_per_client.load(Ordering::Relaxed)
+            && !(ip.is_loopback() && client_count < self.max_per_loopback.load(Ordering::Relaxed))
         {
-            return Err(Full::Client);
+            return Err(LimitReached::Client);
         }
-        census.total += 1;
-        census.by_ip.insert(ip, of_client + 1);
-        drop(census);
-        let clients = Arc::clone(self);
-        Ok(Place { clients, ip })
+        counts.total += 1;
+        counts.by_ip.insert(ip, client_count + 1);
+        drop(counts);
+        let limiter = Arc::clone(self);
+        Ok(ConnectionPermit { limiter, ip })
     }
 
     /// Locks the counts, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, Census> {
-        self.census.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ConnectionCounts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut census = self.clients.lock();
-        census.total = census.total.saturating_sub(1);
-        if let Some(of_client) = census.by_ip.get_mut(&self.ip) {
-            *of_client -= 1;
-            if *of_client == 0 {
-                census.by_ip.remove(&self.ip);
+        let mut counts = self.limiter.lock();
+        counts.total = counts.total.saturating_sub(1);
+        if let Some(client_count) = counts.by_ip.get_mut(&self.ip) {
+            *client_count -= 1;
+            if *client_count == 0 {
+                counts.by_ip.remove(&self.ip);
             }
         }
     }
@@ -124,29 +124,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_counted_per_client_and_in_all() {
-        let clients = Clients::new(3, Arc::new(AtomicUsize::new(2)));
+    fn connections_are_limited_per_client_and_in_total() {
+        let limiter = ConnectionLimiter::new(3, Arc::new(AtomicUsize::new(2)));
         let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(IpAddr::from);
         let mapped = IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0x7f00, 1]);
-        let place = clients.enter(first).unwrap();
-        let _other = clients.enter(mapped).unwrap();
-        assert_eq!(clients.enter(first).unwrap_err(), Full::Client);
-        let _third = clients.enter(second).unwrap();
-        assert_eq!(clients.enter(second).unwrap_err(), Full::All);
-        drop(place);
-        assert!(clients.enter(second).is_ok());
+        let permit = limiter.try_acquire(first).unwrap();
+        let _other = limiter.try_acquire(mapped).unwrap();
+        assert_eq!(
+            limiter.try_acquire(first).unwrap_err(),
+            LimitReached::Client
+        );
+        let _third = limiter.try_acquire(second).unwrap();
+        assert_eq!(limiter.try_acquire(second).unwrap_err(), LimitReached::All);
+        drop(permit);
+        assert!(limiter.try_acquire(second).is_ok());
     }
 
     #[test]
     fn only_loopback_has_the_higher_limit() {
-        let clients = Clients::new(9, Arc::default());
-        clients.set_limit(ClientLimit {
+        let limiter = ConnectionLimiter::new(9, Arc::default());
+        limiter.set_limit(ClientLimit {
             remote: 1,
             loopback: 3,
         });
         for (ip, limit) in [("10.0.0.1", 1), ("::1", 3), ("::ffff:127.0.0.1", 3)] {
-            let places = (0..9).map_while(|_| clients.enter(ip.parse().unwrap()).ok());
-            assert_eq!(places.collect::<Vec<_>>().len(), limit, "{ip}");
+            let permits = (0..9).map_while(|_| limiter.try_acquire(ip.parse().unwrap()).ok());
+            assert_eq!(permits.collect::<Vec<_>>().len(), limit, "{ip}");
         }
     }
 }

@@ -9,15 +9,17 @@ use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::mem;
 
-use super::problem::{Complaint, Problem, cut, joined, nearest, shown};
+use super::problem::{
+    Problem, ProblemKind, closest_match, escape_truncated, join_path, quote_truncated,
+};
 use super::tree::{Entry, Node, Value};
 
 /// Maximum items in a list of a request body, and maximum tags or checks per service. More would
 /// stall the catalog writer.
-pub const LIST_LENGTH_MAX: usize = 1_024;
+pub const MAX_LIST_LENGTH: usize = 1_024;
 
 /// Maximum number of errors reported for one document.
-const PROBLEMS_MAX: usize = 100;
+const MAX_PROBLEMS: usize = 100;
 
 /// The kind of document, which determines what is accepted and how errors are worded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +56,9 @@ pub fn read<T>(
         problems: RefCell::default(),
         skipped: Cell::new(None),
     };
-    let mut fields = report.field("", Step::Key("".into()), node).open(&report);
+    let mut fields = report
+        .field("", PathSegment::Key("".into()), node)
+        .open(&report);
     let value = reader(&mut fields);
     fields.finish();
     let mut problems = report.problems.take();
@@ -62,7 +66,7 @@ pub fn read<T>(
         return Ok((value, report.skipped.take()));
     }
     if dialect == Dialect::File {
-        problems.sort_by_key(Problem::rank);
+        problems.sort_by_key(Problem::sort_key);
     }
     Err(problems)
 }
@@ -70,24 +74,24 @@ pub fn read<T>(
 /// The problems collected for one document.
 struct Report {
     dialect: Dialect,
-    /// Number of errors, including those beyond [`PROBLEMS_MAX`].
+    /// Number of errors, including those beyond [`MAX_PROBLEMS`].
     count: Cell<usize>,
     problems: RefCell<Vec<Problem>>,
     skipped: Cell<Option<String>>,
 }
 
 impl Report {
-    fn field<'a>(&'a self, parent: &'a str, step: Step<'a>, node: Node) -> Field<'a> {
+    fn field<'a>(&'a self, parent: &'a str, segment: PathSegment<'a>, node: Node) -> Field<'a> {
         Field {
             node,
             report: self,
             parent,
-            step,
+            segment,
         }
     }
 
-    fn note(&self, problem: impl FnOnce() -> Problem) {
-        if self.count.replace(self.count.get() + 1) < PROBLEMS_MAX {
+    fn record(&self, problem: impl FnOnce() -> Problem) {
+        if self.count.replace(self.count.get() + 1) < MAX_PROBLEMS {
             self.problems.borrow_mut().push(problem());
         }
     }
@@ -98,11 +102,11 @@ pub struct Field<'a> {
     pub node: Node,
     report: &'a Report,
     parent: &'a str,
-    step: Step<'a>,
+    segment: PathSegment<'a>,
 }
 
 /// The last segment of a path.
-enum Step<'a> {
+enum PathSegment<'a> {
     Key(Cow<'a, str>),
     Item(usize),
 }
@@ -119,20 +123,21 @@ impl Field<'_> {
     }
 
     /// Records an error for this value and returns `None`.
-    pub fn refuse<T>(&self, message: impl Display) -> Option<T> {
-        self.report
-            .note(|| Problem::at(self.node.place.clone(), message.to_string()).below(&self.path()));
+    pub fn reject<T>(&self, message: impl Display) -> Option<T> {
+        self.report.record(|| {
+            Problem::at(self.node.location.clone(), message.to_string()).with_parent(&self.path())
+        });
         None
     }
 
     /// Returns the value of `result`, or records its error for this value.
-    pub fn accept<T>(&self, result: Result<T, impl Display>) -> Option<T> {
-        result.map_or_else(|error| self.refuse(error), Some)
+    pub fn ok_or_reject<T>(&self, result: Result<T, impl Display>) -> Option<T> {
+        result.map_or_else(|error| self.reject(error), Some)
     }
 
     /// Rejects a value of the wrong type. Files and bodies word the expected type differently.
-    pub(super) fn expected<T>(&self, in_file: &str, in_body: &str) -> Option<T> {
-        self.refuse(match self.dialect() {
+    pub(super) fn reject_type<T>(&self, in_file: &str, in_body: &str) -> Option<T> {
+        self.reject(match self.dialect() {
             Dialect::File => format!("expected {in_file}, found {}", self.describe()),
             _ => format!("expected {in_body}, got {}", self.describe()),
         })
@@ -157,12 +162,13 @@ impl Field<'_> {
         let is_file = self.dialect() == Dialect::File;
         let items = items.into_iter().enumerate();
         let items = items.filter(|(_, node)| !(is_file && node.value == Value::Null));
-        let fields = items.map(|(at, node)| self.report.field(&path, Step::Item(at), node));
+        let fields =
+            items.map(|(index, node)| self.report.field(&path, PathSegment::Item(index), node));
         Some(fields.filter_map(|mut item| reader(&mut item)).collect())
     }
 
     /// Reads a list of objects. In a file, a single object may stand for the list.
-    pub fn several<T>(
+    pub fn one_or_many<T>(
         &mut self,
         mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
     ) -> Option<Vec<T>> {
@@ -179,7 +185,11 @@ impl Field<'_> {
     ) -> Option<Vec<(String, T)>> {
         let (pairs, path) = (self.pairs()?, self.path());
         let pairs = pairs.into_iter().filter_map(|(key, node)| {
-            let value = reader(&mut self.report.field(&path, Step::Key((&key).into()), node))?;
+            let value = reader(&mut self.report.field(
+                &path,
+                PathSegment::Key((&key).into()),
+                node,
+            ))?;
             Some((key, value))
         });
         Some(pairs.collect())
@@ -188,15 +198,15 @@ impl Field<'_> {
     fn items(&mut self) -> Option<Vec<Node>> {
         let is_body = matches!(self.dialect(), Dialect::StrictBody | Dialect::LenientBody);
         match &mut self.node.value {
-            Value::List(items) if is_body && items.len() > LIST_LENGTH_MAX => {
+            Value::List(items) if is_body && items.len() > MAX_LIST_LENGTH => {
                 let count = items.len();
-                self.refuse(format!(
-                    "{count} elements, at most {LIST_LENGTH_MAX} are allowed"
+                self.reject(format!(
+                    "{count} elements, at most {MAX_LIST_LENGTH} are allowed"
                 ))
             }
             Value::List(items) => Some(mem::take(items)),
             Value::Null if is_body => Some(Vec::new()),
-            _ => self.expected("a list", "a list"),
+            _ => self.reject_type("a list", "a list"),
         }
     }
 
@@ -204,7 +214,7 @@ impl Field<'_> {
         if self.dialect() == Dialect::Journal {
             return self.list(|pair| match &mut pair.items()?[..] {
                 [key, value] => Some((key.to_json().as_str()?.to_owned(), mem::take(value))),
-                _ => pair.refuse("expected a key and a value"),
+                _ => pair.reject("expected a key and a value"),
             });
         }
         let entries = self.entries()?.into_iter();
@@ -215,7 +225,7 @@ impl Field<'_> {
         match &mut self.node.value {
             Value::Object(entries) => Some(mem::take(entries)),
             Value::Null if self.report.dialect != Dialect::File => None,
-            _ => self.expected("an object", "an object"),
+            _ => self.reject_type("an object", "an object"),
         }
     }
 
@@ -223,7 +233,7 @@ impl Field<'_> {
         Fields {
             report,
             path: self.path(),
-            left: self.entries().unwrap_or_default(),
+            remaining: self.entries().unwrap_or_default(),
             known: Vec::new(),
             aliases: Vec::new(),
             sections: Vec::new(),
@@ -231,10 +241,12 @@ impl Field<'_> {
     }
 
     fn path(&self) -> String {
-        match (&self.step, self.dialect()) {
-            (Step::Key(key), _) => joined(self.parent, &shown(key)),
-            (Step::Item(at), Dialect::File) => format!("{}.item {}", self.parent, at + 1),
-            (Step::Item(at), _) => format!("{}[{at}]", self.parent),
+        match (&self.segment, self.dialect()) {
+            (PathSegment::Key(key), _) => join_path(self.parent, &escape_truncated(key)),
+            (PathSegment::Item(index), Dialect::File) => {
+                format!("{}.item {}", self.parent, index + 1)
+            }
+            (PathSegment::Item(index), _) => format!("{}[{index}]", self.parent),
         }
     }
 
@@ -242,7 +254,7 @@ impl Field<'_> {
         match &self.node.value {
             Value::Null | Value::Boolean(_) | Value::Number(_) => self.node.to_json().to_string(),
             Value::Text(text) if self.dialect() == Dialect::File => format!("string {text:?}"),
-            Value::Text(text) => format!("the string {}", cut(text)),
+            Value::Text(text) => format!("the string {}", quote_truncated(text)),
             Value::List(_) => "a list".to_owned(),
             Value::Object(_) => "an object".to_owned(),
         }
@@ -256,7 +268,7 @@ impl Field<'_> {
 pub struct Fields<'a> {
     report: &'a Report,
     path: String,
-    left: Vec<Entry>,
+    remaining: Vec<Entry>,
     /// The names requested so far, used to suggest corrections for misspelt keys.
     known: Vec<&'static str>,
     /// Pairs of a name and its alias.
@@ -272,11 +284,11 @@ impl Fields<'_> {
 
     /// Reads a field, or returns its type's default.
     pub fn get<T: FromField + Default>(&mut self, name: &'static str) -> T {
-        self.with(name, T::from_field)
+        self.get_with(name, T::from_field)
     }
 
     /// Reads a field with `reader`, or returns its type's default.
-    pub fn with<T: Default>(
+    pub fn get_with<T: Default>(
         &mut self,
         name: &'static str,
         reader: impl FnOnce(&mut Field<'_>) -> Option<T>,
@@ -299,7 +311,7 @@ impl Fields<'_> {
     /// Takes a field out of the object.
     pub fn take(&mut self, name: &'static str) -> Option<Field<'_>> {
         // Once all fields are taken, none can turn out to be misspelt.
-        if self.dialect() != Dialect::Journal && !self.left.is_empty() {
+        if self.dialect() != Dialect::Journal && !self.remaining.is_empty() {
             self.known.push(name);
         }
         self.remove(name)
@@ -309,25 +321,25 @@ impl Fields<'_> {
     /// wins.
     pub fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
         #[cfg(any(test, feature = "test-support"))]
-        super::shape::note(&self.left, name);
+        super::shape::record_request(&self.remaining, name);
         let (report, mut found) = (self.report, None::<Entry>);
         let is_file = report.dialect == Dialect::File;
         let alias = self.aliases.iter().find(|(known, _)| *known == name);
         let is_named = |it: &mut Entry| {
-            spells(&it.key, name, report.dialect)
-                || alias.is_some_and(|(_, other)| spells(&it.key, other, report.dialect))
+            key_matches(&it.key, name, report.dialect)
+                || alias.is_some_and(|(_, other)| key_matches(&it.key, other, report.dialect))
         };
-        for entry in self.left.extract_if(.., is_named) {
+        for entry in self.remaining.extract_if(.., is_named) {
             if let Some(first) = found.as_ref().filter(|_| is_file) {
                 let twice = format!("is given twice, first as {:?}", first.key);
-                let path = joined(&self.path, &entry.key);
-                report.note(|| Problem::at(entry.place, twice).below(&path));
+                let path = join_path(&self.path, &entry.key);
+                report.record(|| Problem::at(entry.location, twice).with_parent(&path));
             } else if is_file || entry.node.value != Value::Null {
                 found = Some(entry);
             }
         }
         let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
-        let step = Step::Key(if is_file { key.into() } else { name.into() });
+        let step = PathSegment::Key(if is_file { key.into() } else { name.into() });
         Some(report.field(&self.path, step, node))
     }
 
@@ -341,7 +353,7 @@ impl Fields<'_> {
     /// Accepts the key `other` as an alias for `name`.
     pub fn alias(&mut self, other: &'static str, name: &'static str) {
         #[cfg(any(test, feature = "test-support"))]
-        super::shape::note(&self.left, other);
+        super::shape::record_request(&self.remaining, other);
         self.known.push(other);
         self.aliases.push((name, other));
     }
@@ -353,33 +365,33 @@ impl Fields<'_> {
         }
         let (name, rest) = path.split_once('.').unwrap_or((path, ""));
         let open = self.sections.iter().position(|(open, _)| *open == name);
-        let at = open.unwrap_or(self.sections.len());
+        let index = open.unwrap_or(self.sections.len());
         if open.is_none() {
             // A missing section is read as an empty object.
             let report = self.report;
-            let mut missing = report.field("", Step::Key(name.into()), Node::default());
+            let mut missing = report.field("", PathSegment::Key(name.into()), Node::default());
             missing.node.value = Value::Object(Vec::new());
             let section = self.take(name).unwrap_or(missing).open(report);
             self.sections.push((name, section));
         }
-        self.sections[at].1.section(rest)
+        self.sections[index].1.section(rest)
     }
 
     /// Reports the fields that no reader has taken.
     fn finish(self) {
-        let path = |entry: &Entry| joined(&self.path, &shown(&entry.key));
+        let path = |entry: &Entry| join_path(&self.path, &escape_truncated(&entry.key));
         if let Dialect::File | Dialect::StrictBody = self.dialect() {
-            for entry in &self.left {
-                self.report.note(|| Problem {
-                    place: entry.place.clone(),
+            for entry in &self.remaining {
+                self.report.record(|| Problem {
+                    location: entry.location.clone(),
                     path: path(entry),
-                    complaint: Complaint::UnknownKey(self.meant(&entry.key)),
+                    kind: ProblemKind::UnknownKey(self.suggest(&entry.key)),
                 });
             }
-        } else if let Some(entry) = self.left.first() {
-            let advice = self.meant(&entry.key);
-            let advice = advice.map(|meant| format!(" (did you mean {meant}?)"));
-            let skipped = path(entry) + &advice.unwrap_or_default();
+        } else if let Some(entry) = self.remaining.first() {
+            let hint = self.suggest(&entry.key);
+            let hint = hint.map(|suggestion| format!(" (did you mean {suggestion}?)"));
+            let skipped = path(entry) + &hint.unwrap_or_default();
             self.report.skipped.set(Some(skipped));
         }
         for (_, section) in self.sections {
@@ -387,38 +399,38 @@ impl Fields<'_> {
         }
     }
 
-    fn meant(&self, key: &str) -> Option<String> {
+    fn suggest(&self, key: &str) -> Option<String> {
         if self.dialect() != Dialect::File {
-            return nearest(key, &self.known).map(str::to_owned);
+            return closest_match(key, &self.known).map(str::to_owned);
         }
         let known: Vec<_> = self.known.iter().map(|name| snake_case(name)).collect();
         let known: Vec<_> = known.iter().map(String::as_str).collect();
-        nearest(key, &known).map(str::to_owned)
+        closest_match(key, &known).map(str::to_owned)
     }
 }
 
 /// Returns whether `key` is an accepted spelling of `name`.
-fn spells(key: &str, name: &str, dialect: Dialect) -> bool {
+fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
     }
     let is_loose = dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
-    let lower = |octet: u8| octet.to_ascii_lowercase();
-    let letters = key.bytes().filter(|octet| *octet != b'_');
+    let lower = |byte: u8| byte.to_ascii_lowercase();
+    let letters = key.bytes().filter(|byte| *byte != b'_');
     is_loose && letters.map(lower).eq(name.bytes().map(lower))
 }
 
 /// Converts an HTTP API name to its spelling in files: `TLSSkipVerify` becomes `tls_skip_verify`.
 pub fn snake_case(name: &str) -> String {
     let mut key = String::new();
-    for (at, letter) in name.char_indices() {
-        let (before, after) = (&name[..at], &name[at + 1..]);
+    for (index, ch) in name.char_indices() {
+        let (before, after) = (&name[..index], &name[index + 1..]);
         let ends_acronym =
             before.ends_with(char::is_uppercase) && after.starts_with(char::is_lowercase);
-        if letter.is_uppercase() && (before.ends_with(char::is_lowercase) || ends_acronym) {
+        if ch.is_uppercase() && (before.ends_with(char::is_lowercase) || ends_acronym) {
             key.push('_');
         }
-        key.push(letter.to_ascii_lowercase());
+        key.push(ch.to_ascii_lowercase());
     }
     key
 }

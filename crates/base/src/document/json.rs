@@ -7,28 +7,31 @@ use std::{fmt, io};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::Number;
 
-use super::problem::{Problem, shown};
-use super::tree::{DEPTH_MAX, Entry, Node, Place, Value};
+use super::problem::{Problem, escape_truncated};
+use super::tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 
 /// Maximum number of values in one body. A tree takes several times the memory of its source text.
-const VALUES_MAX: usize = 200_000;
+const MAX_VALUES: usize = 200_000;
 
 /// Parses the first value of a request body. Consul clients rely on trailing data being ignored.
 pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
-    parse(text, VALUES_MAX)
+    parse(text, MAX_VALUES)
 }
 
 /// Parses the first value of `text`, without source locations. Fails beyond `max_values` values.
-pub fn parse(text: &[u8], values_max: usize) -> Result<Node, Problem> {
+pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
     let parser = Parser {
-        values_max,
+        values_max: max_values,
         ..Parser::default()
     };
     let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));
     node.map_err(|error| match error.is_eof() {
-        true if text.trim_ascii().is_empty() => Problem::about("", "EOF"),
-        true => Problem::about("", "unexpected EOF"),
-        false => Problem::about(&shown(&parser.keys.take().join(".")), error.to_string()),
+        true if text.trim_ascii().is_empty() => Problem::for_key("", "EOF"),
+        true => Problem::for_key("", "unexpected EOF"),
+        false => Problem::for_key(
+            &escape_truncated(&parser.keys.take().join(".")),
+            error.to_string(),
+        ),
     })
 }
 
@@ -42,8 +45,8 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
     };
     let lines = (1..).zip(text.split_inclusive('\n'));
     let lines = lines.inspect(|(number, _)| parser.line.set(*number));
-    let octets = OctetReader(lines.flat_map(|(_, line)| line.bytes()));
-    let mut json = serde_json::Deserializer::from_reader(octets);
+    let bytes = ByteReader(lines.flat_map(|(_, line)| line.bytes()));
+    let mut json = serde_json::Deserializer::from_reader(bytes);
     let node = parser
         .deserialize(&mut json)
         .and_then(|node| json.end().map(|()| node));
@@ -53,16 +56,16 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
         let text = error.to_string();
         let (reason, _) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
         Problem::at(
-            Place::new(source, Some(line)),
+            SourceLocation::new(source, Some(line)),
             format!("not valid JSON: {reason}"),
         )
     })
 }
 
 /// Yields one byte per read, so that the line of the last byte is the parser's current line.
-struct OctetReader<I>(I);
+struct ByteReader<I>(I);
 
-impl<I: Iterator<Item = u8>> io::Read for OctetReader<I> {
+impl<I: Iterator<Item = u8>> io::Read for ByteReader<I> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.next().as_slice().read(buffer)
     }
@@ -75,33 +78,33 @@ struct Parser {
     /// The key path to the current value. It is left in place after an error, for the message.
     keys: RefCell<Vec<String>>,
     depth: Cell<usize>,
-    values: Cell<usize>,
+    value_count: Cell<usize>,
     values_max: usize,
 }
 
 impl Parser {
-    fn place(&self) -> Place {
-        let place = |source| Place::new(source, Some(self.line.get()));
-        let mut place = self.source.clone().map(place).unwrap_or_default();
-        place.change(|origin| origin.position = self.values.get());
-        place
+    fn location(&self) -> SourceLocation {
+        let location = |source| SourceLocation::new(source, Some(self.line.get()));
+        let mut location = self.source.clone().map(location).unwrap_or_default();
+        location.update(|origin| origin.position = self.value_count.get());
+        location
     }
 
     fn node(&self, value: Value) -> Node {
-        let place = self.place();
-        Node { place, value }
+        let location = self.location();
+        Node { location, value }
     }
 
     /// Builds a list or object node, located at its opening bracket.
     fn nested<E: Error>(&self, members: impl FnOnce() -> Result<Value, E>) -> Result<Node, E> {
-        let (place, depth) = (self.place(), self.depth.get());
-        if depth == DEPTH_MAX {
-            return Err(E::custom(format!("nested deeper than {DEPTH_MAX} levels")));
+        let (location, depth) = (self.location(), self.depth.get());
+        if depth == MAX_DEPTH {
+            return Err(E::custom(format!("nested deeper than {MAX_DEPTH} levels")));
         }
         self.depth.set(depth + 1);
         let value = members()?;
         self.depth.set(depth);
-        Ok(Node { place, value })
+        Ok(Node { location, value })
     }
 }
 
@@ -109,7 +112,7 @@ impl<'de> DeserializeSeed<'de> for &Parser {
     type Value = Node;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
-        if self.values.replace(self.values.get() + 1) == self.values_max {
+        if self.value_count.replace(self.value_count.get() + 1) == self.values_max {
             let limit = format!("more than {} values in one body", self.values_max);
             return Err(D::Error::custom(limit));
         }
@@ -158,11 +161,11 @@ impl<'de> Visitor<'de> for &Parser {
             let mut entries = Vec::new();
             while let Some(key) = members.next_key()? {
                 self.keys.borrow_mut().push(key);
-                let (place, node) = (self.place(), members.next_value_seed(self)?);
+                let (location, node) = (self.location(), members.next_value_seed(self)?);
                 let key = self.keys.borrow_mut().pop().unwrap_or_default();
                 entries.push(Entry {
                     key,
-                    place,
+                    location,
                     node,
                     replaces: None,
                 });
@@ -183,17 +186,17 @@ mod tests {
     }
 
     fn error(text: &str) -> String {
-        decode(text.as_bytes()).unwrap_err().in_body()
+        decode(text.as_bytes()).unwrap_err().to_http_message()
     }
 
     #[test]
-    fn the_first_value_counts_and_the_rest_is_ignored() {
+    fn trailing_data_is_ignored() {
         assert_eq!(decode(b"{} junk"), Ok(Value::Object(Vec::new())));
         assert_eq!(decode(b" 1 2"), Ok(Value::Number(1.into())));
     }
 
     #[test]
-    fn numbers_keep_their_kind() {
+    fn numbers_keep_their_type() {
         assert_eq!(
             decode(b"18446744073709551615"),
             Ok(Value::Number(u64::MAX.into()))
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_cut_bodies_are_told_apart() {
+    fn empty_and_truncated_bodies_differ() {
         assert_eq!(error(""), "EOF");
         assert_eq!(error(" \n"), "EOF");
         assert_eq!(error("{\"a\":"), "unexpected EOF");
@@ -235,22 +238,22 @@ mod tests {
     #[test]
     fn depth_is_bounded() {
         let deep = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
-        assert!(decode(deep(DEPTH_MAX).as_bytes()).is_ok());
-        assert!(error(&deep(DEPTH_MAX + 1)).contains("deeper than 32 levels"));
+        assert!(decode(deep(MAX_DEPTH).as_bytes()).is_ok());
+        assert!(error(&deep(MAX_DEPTH + 1)).contains("deeper than 32 levels"));
         let objects = "{\"Meta\":".repeat(10_000);
         assert!(error(&objects).starts_with("field Meta.Meta"));
     }
 
     #[test]
     fn the_number_of_values_is_bounded() {
-        let many = format!("[{}1]", "1,".repeat(VALUES_MAX));
+        let many = format!("[{}1]", "1,".repeat(MAX_VALUES));
         assert!(error(&many).contains("more than 200000 values"));
     }
 
     proptest! {
         #[test]
-        fn any_octets_are_read_or_refused(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode(&octets);
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode(&bytes);
         }
     }
 }

@@ -159,7 +159,7 @@ pub struct Source<'a, 'r> {
     /// Whether the WAN pool is being read, which selects the second name of a `lan|wan` pair.
     pub is_wan: bool,
     /// The names of all reloadable keys.
-    pub reloaded: Vec<&'static str>,
+    pub reloadable: Vec<&'static str>,
 }
 
 impl Source<'_, '_> {
@@ -227,7 +227,7 @@ impl<T: 'static> Key<T> {
     /// Takes the key out of a configuration.
     pub fn read(self, source: &mut Source<'_, '_>) -> Setter<T> {
         let names = self.names.split_terminator('|');
-        source.reloaded.extend(names.filter(|_| self.reloads));
+        source.reloadable.extend(names.filter(|_| self.reloads));
         (self.reader)(source)
     }
 
@@ -267,7 +267,7 @@ pub fn derived<T: 'static>() -> Key<T> {
 }
 
 /// Declares a field whose type has keys of its own.
-pub fn part<T: Keys>() -> Key<T> {
+pub fn nested<T: Keys>() -> Key<T> {
     Key {
         reader: Box::new(T::read),
         reload: T::reload,
@@ -297,22 +297,22 @@ pub fn integer<T: TryFrom<i64> + DeserializeOwned + 'static>(
 }
 
 /// Declares a key that takes a duration within `range`, which may end at [`Duration::MAX`].
-pub fn span(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
+pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
     Key::new(name, move |source| {
         let mut field = source.take(name)?;
         let span = field.get()?;
-        let [found, least, most] = [span, *range.start(), *range.end()].map(duration::format);
+        let [found, min, max] = [span, *range.start(), *range.end()].map(duration::format);
         let allowed = match *range.end() {
             _ if range.contains(&span) => return Some(span),
-            Duration::MAX => format!("at least {least}"),
-            _ => format!("from {least} to {most}"),
+            Duration::MAX => format!("at least {min}"),
+            _ => format!("from {min} to {max}"),
         };
-        field.refuse(format!("duration of {found}, it must be {allowed}"))
+        field.reject(format!("duration of {found}, it must be {allowed}"))
     })
 }
 
 /// Declares a per-client connection limit. As in Consul, 0 leaves only the overall limit `all`.
-pub fn connections(name: &'static str, all: usize) -> Key<usize> {
+pub fn connection_limit(name: &'static str, all: usize) -> Key<usize> {
     Key::new(name, move |source| {
         let count = source.take(name)?.integer(0..=1_000_000)?;
         Some(if count == 0 { all } else { count })
@@ -320,17 +320,17 @@ pub fn connections(name: &'static str, all: usize) -> Key<usize> {
 }
 
 /// Presents a value as a string.
-pub fn text(value: &impl Display) -> Json {
+pub fn as_string(value: &impl Display) -> Json {
     value.to_string().into()
 }
 
 /// Presents a duration in Go's format.
-pub fn time(value: &Duration) -> Json {
+pub fn as_go_duration(value: &Duration) -> Json {
     duration::format(*value).into()
 }
 
 /// Presents an address as `tcp://10.0.0.1:8300`.
-pub fn url(address: &SocketAddr) -> Json {
+pub fn as_tcp_url(address: &SocketAddr) -> Json {
     format!("tcp://{address}").into()
 }
 
@@ -361,12 +361,12 @@ impl<T: Keys> Keys for Option<T> {
 
 impl Fields<'_> {
     /// Rejects Consul keys for features that herald lacks, unless their values have no effect.
-    pub fn unsupported(&mut self, names: &[&'static str]) {
+    pub fn reject_unsupported(&mut self, names: &[&'static str]) {
         for name in names {
             if let Some(field) = self.remove(name)
-                && !asks_for_nothing(name, &field.node.value)
+                && !is_no_op(name, &field.node.value)
             {
-                field.refuse::<()>(UNSUPPORTED);
+                field.reject::<()>(UNSUPPORTED);
             }
         }
     }
@@ -377,7 +377,7 @@ pub const UNSUPPORTED: &str = "is not supported yet";
 
 /// Values that request what herald does anyway: protocol versions, and the only partition and
 /// namespace.
-const AS_IT_IS: [(&str, &str); 8] = [
+const NO_OP_VALUES: [(&str, &str); 8] = [
     ("backend", "default"),
     ("namespace", "default"),
     ("partition", "default"),
@@ -389,28 +389,28 @@ const AS_IT_IS: [(&str, &str); 8] = [
 ];
 
 /// Returns whether the value leaves the feature off, or requests what herald does anyway.
-pub fn asks_for_nothing(key: &str, value: &Value) -> bool {
+pub fn is_no_op(key: &str, value: &Value) -> bool {
     let key = key.to_ascii_lowercase();
-    let as_it_is = |value: &str| AS_IT_IS.contains(&(&*key, value));
-    let negative = key.starts_with("disable_");
+    let is_listed = |value: &str| NO_OP_VALUES.contains(&(&*key, value));
+    let is_disable_flag = key.starts_with("disable_");
     match value {
         Value::Null => true,
-        Value::Boolean(value) => *value == negative,
-        Value::Text(text) => text.is_empty() || text == "0s" || as_it_is(text),
+        Value::Boolean(value) => *value == is_disable_flag,
+        Value::Text(text) => text.is_empty() || text == "0s" || is_listed(text),
         Value::List(items) => items.is_empty(),
         Value::Object(entries) => {
-            let nothing = |entry: &Entry| asks_for_nothing(&entry.key, &entry.node.value);
-            entries.iter().any(is_off) || entries.iter().all(nothing)
+            let is_no_op_entry = |entry: &Entry| is_no_op(&entry.key, &entry.node.value);
+            entries.iter().any(disables_feature) || entries.iter().all(is_no_op_entry)
         }
         // A port of 0 or -1 is off.
         Value::Number(number) => {
-            number.as_i64().is_some_and(|number| number <= 0) || as_it_is(&number.to_string())
+            number.as_i64().is_some_and(|number| number <= 0) || is_listed(&number.to_string())
         }
     }
 }
 
 /// Returns whether this entry disables the whole feature, regardless of the other entries.
-fn is_off(entry: &Entry) -> bool {
+fn disables_feature(entry: &Entry) -> bool {
     match &entry.node.value {
         Value::Boolean(false) => entry.key.eq_ignore_ascii_case("enabled"),
         Value::Text(mode) => entry.key.eq_ignore_ascii_case("mode") && mode == "disabled",

@@ -4,25 +4,25 @@ use std::mem;
 
 use serde_json::Number;
 
-use super::{Entry, Node, Place, Problem, Value, json};
+use super::{Entry, Node, Problem, SourceLocation, Value, json};
 
 /// Objects with user-defined keys, which are case-sensitive.
-const FREE_KEYS: [&str; 3] = ["node_meta", "service_ttl", "response_headers"];
+const FREE_FORM_OBJECTS: [&str; 3] = ["node_meta", "service_ttl", "response_headers"];
 
 /// Top-level keys that may occur in any number of files. Their values accumulate instead of
 /// overriding.
-const LISTED: [&str; 5] = ["check", "checks", "service", "services", "watches"];
+const REPEATABLE_KEYS: [&str; 5] = ["check", "checks", "service", "services", "watches"];
 
 impl Entry {
     /// Creates an object member. A list of one object is unwrapped, because HCL converters write
     /// objects that way, unless the key expects a list.
-    pub fn new(key: String, place: Place, mut node: Node) -> Self {
-        if !is_listed(&key) {
-            node.make_object();
+    pub fn new(key: String, location: SourceLocation, mut node: Node) -> Self {
+        if !is_repeatable(&key) {
+            node.unwrap_single_object();
         }
         Self {
             key,
-            place,
+            location,
             node,
             replaces: None,
         }
@@ -31,10 +31,10 @@ impl Entry {
 
 impl Node {
     /// Wraps this node in an object with the single member `key`.
-    pub fn below(self, key: &str) -> Self {
-        let place = self.place.clone();
-        let value = Value::Object(vec![Entry::new(key.to_owned(), place.clone(), self)]);
-        Self { place, value }
+    pub fn nest_under(self, key: &str) -> Self {
+        let location = self.location.clone();
+        let value = Value::Object(vec![Entry::new(key.to_owned(), location.clone(), self)]);
+        Self { location, value }
     }
 
     /// Parses a JSON file, which must contain one object.
@@ -42,7 +42,7 @@ impl Node {
         let mut node = json::parse_file(source, text)?;
         if !matches!(node.value, Value::Object(_)) {
             let message = "a configuration file holds one object, as in {\"server\": true}";
-            return Err(Problem::at(node.place, message));
+            return Err(Problem::at(node.location, message));
         }
         node.normalize();
         Ok(node)
@@ -51,14 +51,14 @@ impl Node {
     /// Keeps only the last value of each repeated key, and converts integral floats to integers.
     fn normalize(&mut self) {
         match &mut self.value {
-            Value::Number(number) => *number = whole(number.clone()),
+            Value::Number(number) => *number = normalize_number(number.clone()),
             Value::List(items) => items.iter_mut().for_each(Self::normalize),
             Value::Object(entries) => {
                 for mut entry in mem::take(entries) {
                     entry.node.normalize();
-                    let mut entry = Entry::new(entry.key, entry.place, entry.node);
+                    let mut entry = Entry::new(entry.key, entry.location, entry.node);
                     let first = entries.iter().position(|first| first.key == entry.key);
-                    entry.replaces = first.map(|at| entries.remove(at).place);
+                    entry.replaces = first.map(|at| entries.remove(at).location);
                     entries.push(entry);
                 }
             }
@@ -76,21 +76,21 @@ impl Node {
 
     /// Creates a problem about `key`, with its source location if the key is present.
     pub fn problem(&self, key: &str, message: &str) -> Problem {
-        let place = self.find(key).map(|node| node.place.clone());
-        Problem::at(place.unwrap_or_default(), message).below(key)
+        let place = self.find(key).map(|node| node.location.clone());
+        Problem::at(place.unwrap_or_default(), message).with_parent(key)
     }
 
     /// Wraps a lone object in a single-element list.
-    pub fn make_list(&mut self) {
+    pub fn wrap_in_list(&mut self) {
         if let Value::Object(_) = self.value {
             let value = mem::take(&mut self.value);
-            let place = self.place.clone();
-            self.value = Value::List(vec![Self { place, value }]);
+            let location = self.location.clone();
+            self.value = Value::List(vec![Self { location, value }]);
         }
     }
 
     /// Unwraps a list that contains exactly one object.
-    fn make_object(&mut self) {
+    fn unwrap_single_object(&mut self) {
         if let Value::List(items) = &mut self.value
             && let [only] = &mut items[..]
             && let Value::Object(_) = only.value
@@ -101,7 +101,7 @@ impl Node {
 
     /// Moves `object.key` to its top-level alias `older`, so that the last file wins whichever
     /// spelling it uses.
-    pub fn respell(&mut self, object: &str, key: &str, older: &str) {
+    pub fn rename_to_alias(&mut self, object: &str, key: &str, older: &str) {
         let Value::Object(entries) = &mut self.value else {
             return;
         };
@@ -123,22 +123,22 @@ impl Node {
     }
 
     /// Returns a warning for each key whose value is overridden by a duplicate in the same object.
-    pub fn repetitions(&self) -> Vec<Problem> {
+    pub fn duplicate_key_warnings(&self) -> Vec<Problem> {
         match &self.value {
             Value::Object(entries) => entries
                 .iter()
                 .flat_map(|entry| {
                     let own = entry.replaces.as_ref();
-                    let own = own.map(|first| twice(entry.place.clone(), first));
-                    let below = entry.node.repetitions();
+                    let own = own.map(|first| duplicate_key(entry.location.clone(), first));
+                    let below = entry.node.duplicate_key_warnings();
                     let all = own.into_iter().chain(below);
-                    all.map(|problem| problem.below(&entry.key))
+                    all.map(|problem| problem.with_parent(&entry.key))
                 })
                 .collect(),
             Value::List(items) => {
                 let numbered = (1..).zip(items).map(|(number, item)| {
-                    let found = item.repetitions().into_iter();
-                    found.map(move |problem| problem.below(&format!("item {number}")))
+                    let found = item.duplicate_key_warnings().into_iter();
+                    found.map(move |problem| problem.with_parent(&format!("item {number}")))
                 });
                 numbered.flatten().collect()
             }
@@ -156,7 +156,7 @@ impl Node {
             (Value::List(items), Value::List(mut others)) => {
                 // The setting may expect a single value that this list wraps.
                 if let [only] = &mut others[..] {
-                    only.place.change(|origin| origin.stood_alone = true);
+                    only.location.update(|origin| origin.was_singleton = true);
                 }
                 items.extend(others);
             }
@@ -164,7 +164,7 @@ impl Node {
             (_, Value::Null) => return,
             (own, value) => *own = value,
         }
-        self.place = later.place;
+        self.location = later.location;
     }
 }
 
@@ -176,30 +176,32 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
         entries.push(other);
         return;
     };
-    let below = FREE_KEYS
+    let below = FREE_FORM_OBJECTS
         .iter()
         .any(|key| key.eq_ignore_ascii_case(&other.key));
-    if !free_keys && is_listed(&other.key) {
-        entry.node.make_list();
-        other.node.make_list();
+    if !free_keys && is_repeatable(&other.key) {
+        entry.node.wrap_in_list();
+        other.node.wrap_in_list();
     }
     entry.node.merge_keyed(other.node, below);
-    entry.place = other.place;
+    entry.location = other.location;
 }
 
 /// Returns whether repeated occurrences of `key` accumulate into a list.
-pub fn is_listed(key: &str) -> bool {
-    LISTED.iter().any(|listed| listed.eq_ignore_ascii_case(key))
+pub fn is_repeatable(key: &str) -> bool {
+    REPEATABLE_KEYS
+        .iter()
+        .any(|listed| listed.eq_ignore_ascii_case(key))
 }
 
 /// Converts a number such as `8080.0` or `8e3` to an integer, and returns others unchanged.
-pub fn whole(number: Number) -> Number {
+pub fn normalize_number(number: Number) -> Number {
     let text = number.to_string();
     let digits = text.strip_suffix(".0").and_then(|text| text.parse().ok());
     digits.map_or(number, |digits: i64| digits.into())
 }
 
-fn twice(place: Place, first: &Place) -> Problem {
+fn duplicate_key(place: SourceLocation, first: &SourceLocation) -> Problem {
     let first = first.line().map(|line| format!(", first in line {line}"));
     let first = first.unwrap_or_default();
     Problem::at(

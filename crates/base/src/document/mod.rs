@@ -16,11 +16,11 @@ mod problem;
 mod tree;
 mod values;
 
-pub use fields::{Dialect, Field, Fields, FromField, LIST_LENGTH_MAX, read};
+pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read};
 pub use keys::declare as keys;
 pub use problem::Problem;
-pub use problem::{cut, nearest, shown};
-pub use tree::{DEPTH_MAX, Entry, Node, Place, Value};
+pub use problem::{closest_match, escape_truncated, quote_truncated};
+pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 pub use values::{
     domain, from_field, headers, name_servers, parse_domain, parse_name_server, parse_tsig_secret,
 };

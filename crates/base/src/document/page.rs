@@ -6,23 +6,23 @@ use std::{env, fs};
 use itertools::Itertools as _;
 
 /// The environment variable that makes the tests regenerate the documentation.
-const WRITE: &str = "HERALD_WRITE_DOCS";
+const WRITE_ENV_VAR: &str = "HERALD_WRITE_DOCS";
 
 /// Asserts that the documentation file `name` contains exactly `text`.
 pub fn assert_file(name: &str, text: &str) {
-    if env::var_os(WRITE).is_some() {
+    if env::var_os(WRITE_ENV_VAR).is_some() {
         fs::write(path(name), text).unwrap();
     }
     assert!(
         fs::read_to_string(path(name)).is_ok_and(|found| found == text),
-        "docs/{name} is out of date; write it again with: {WRITE}=1 cargo test --lib reference"
+        "docs/{name} is out of date; write it again with: {WRITE_ENV_VAR}=1 cargo test --lib reference"
     );
 }
 
 /// Asserts that each generated section of a page is up to date, and returns the page.
 ///
 /// A section lies between `<!-- generated: NAME -->` and `<!-- end -->`. The rest is handwritten.
-pub fn assert_parts(name: &str, parts: &[(&str, String)]) -> String {
+pub fn assert_sections(name: &str, parts: &[(&str, String)]) -> String {
     let mut page = fs::read_to_string(path(name)).unwrap();
     for (part, text) in parts {
         let mark = format!("<!-- generated: {part} -->\n");

@@ -2,19 +2,19 @@
 
 use std::fmt;
 
-use super::tree::Place;
+use super::tree::SourceLocation;
 
 /// An error in one value. Displays in the form for files: `web.json:3: service.port: …`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    pub(super) place: Place,
+    pub(super) location: SourceLocation,
     /// The dot-separated key path to the value.
     pub(super) path: String,
-    pub(super) complaint: Complaint,
+    pub(super) kind: ProblemKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Complaint {
+pub(super) enum ProblemKind {
     /// The last key of the path is unknown. Holds a suggested correction, if any.
     UnknownKey(Option<String>),
     Other(String),
@@ -22,33 +22,33 @@ pub(super) enum Complaint {
 
 impl Problem {
     /// Creates a problem for the value or key at a source location.
-    pub fn at(place: Place, message: impl Into<String>) -> Self {
+    pub fn at(location: SourceLocation, message: impl Into<String>) -> Self {
         Self {
-            place,
+            location,
             path: String::new(),
-            complaint: Complaint::Other(message.into()),
+            kind: ProblemKind::Other(message.into()),
         }
     }
 
     /// Creates a problem for the value of `key`, without a source location.
-    pub fn about(key: &str, message: impl Into<String>) -> Self {
-        Self::at(Place::default(), message).below(key)
+    pub fn for_key(key: &str, message: impl Into<String>) -> Self {
+        Self::at(SourceLocation::default(), message).with_parent(key)
     }
 
     /// Prepends `key` to the path.
     #[must_use]
-    pub fn below(mut self, key: &str) -> Self {
-        self.path = joined(key, &self.path);
+    pub fn with_parent(mut self, key: &str) -> Self {
+        self.path = join_path(key, &self.path);
         self
     }
 
     /// Orders problems by line. Within a line, unknown and outer keys come first, since they may
     /// explain the others.
-    pub(super) fn rank(&self) -> impl Ord + use<> {
-        let is_known = matches!(self.complaint, Complaint::Other(_));
-        let position = self.place.0.as_ref().map(|origin| origin.position);
+    pub(super) fn sort_key(&self) -> impl Ord + use<> {
+        let is_known = matches!(self.kind, ProblemKind::Other(_));
+        let position = self.location.0.as_ref().map(|origin| origin.position);
         (
-            self.place.line(),
+            self.location.line(),
             is_known,
             self.path.contains('.'),
             position,
@@ -56,30 +56,33 @@ impl Problem {
     }
 
     /// Formats the problem as Consul does for a request body.
-    pub fn in_body(&self) -> String {
-        match (&self.complaint, &*self.path) {
-            (Complaint::UnknownKey(None), path) => format!("json: unknown field \"{path}\""),
-            (Complaint::UnknownKey(Some(meant)), path) => {
-                format!("json: unknown field \"{path}\", did you mean \"{meant}\"?")
+    pub fn to_http_message(&self) -> String {
+        match (&self.kind, &*self.path) {
+            (ProblemKind::UnknownKey(None), path) => format!("json: unknown field \"{path}\""),
+            (ProblemKind::UnknownKey(Some(suggestion)), path) => {
+                format!("json: unknown field \"{path}\", did you mean \"{suggestion}\"?")
             }
-            (Complaint::Other(message), "") => message.clone(),
-            (Complaint::Other(message), path) => format!("field {path}: {message}"),
+            (ProblemKind::Other(message), "") => message.clone(),
+            (ProblemKind::Other(message), path) => format!("field {path}: {message}"),
         }
     }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.place.source().is_some() {
-            write!(formatter, "{}: ", self.place)?;
+        if self.location.source().is_some() {
+            write!(formatter, "{}: ", self.location)?;
         }
-        match (&self.complaint, &*self.path) {
-            (Complaint::UnknownKey(None), key) => write!(formatter, "invalid config key {key}"),
-            (Complaint::UnknownKey(Some(meant)), key) => {
-                write!(formatter, "invalid config key {key}, did you mean {meant}?")
+        match (&self.kind, &*self.path) {
+            (ProblemKind::UnknownKey(None), key) => write!(formatter, "invalid config key {key}"),
+            (ProblemKind::UnknownKey(Some(suggestion)), key) => {
+                write!(
+                    formatter,
+                    "invalid config key {key}, did you mean {suggestion}?"
+                )
             }
-            (Complaint::Other(message), "") => formatter.write_str(message),
-            (Complaint::Other(message), key) => write!(formatter, "{key}: {message}"),
+            (ProblemKind::Other(message), "") => formatter.write_str(message),
+            (ProblemKind::Other(message), key) => write!(formatter, "{key}: {message}"),
         }
     }
 }
@@ -87,14 +90,14 @@ impl fmt::Display for Problem {
 impl std::error::Error for Problem {}
 
 /// Joins two path segments, either of which may be empty.
-pub(super) fn joined(outer: &str, inner: &str) -> String {
+pub(super) fn join_path(outer: &str, inner: &str) -> String {
     let has_both = !outer.is_empty() && !inner.is_empty();
     [outer, if has_both { "." } else { "" }, inner].concat()
 }
 
 /// Returns the name with the smallest edit distance from `word`, if a typo is plausible: the
 /// distance is at most a third of the word's length, or 1. Ignores ASCII case.
-pub fn nearest<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
+pub fn closest_match<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
     let word = word.to_ascii_lowercase();
     let length = word.chars().count();
     let limit = (length / 3).max(1);
@@ -114,12 +117,12 @@ pub fn nearest<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
 }
 
 /// Quotes at most 64 characters of `text`, for error messages.
-pub fn cut(text: &str) -> String {
-    format!("\"{}\"", shown(text))
+pub fn quote_truncated(text: &str) -> String {
+    format!("\"{}\"", escape_truncated(text))
 }
 
 /// Returns at most 64 characters of `text` with control characters escaped, for error messages.
-pub fn shown(text: &str) -> String {
+pub fn escape_truncated(text: &str) -> String {
     let mut characters = text.chars();
     let mut shown: String = characters
         .by_ref()
@@ -139,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edits_are_counted() {
+    fn edit_distance_counts_transpositions_once() {
         assert_eq!(distance("", "abc"), 3);
         assert_eq!(distance("dns_config", "dns_confg"), 1);
         assert_eq!(distance("serevr", "server"), 1);
@@ -147,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_name_is_found_and_far_ones_are_not_guessed() {
+    fn suggests_only_close_names() {
         let names = ["datacenter", "data_dir", "server"];
-        assert_eq!(nearest("datacentre", &names), Some("datacenter"));
-        assert_eq!(nearest("Serevr", &names), Some("server"));
-        assert_eq!(nearest("bogus_key", &names), None);
+        assert_eq!(closest_match("datacentre", &names), Some("datacenter"));
+        assert_eq!(closest_match("Serevr", &names), Some("server"));
+        assert_eq!(closest_match("bogus_key", &names), None);
     }
 }

@@ -17,7 +17,7 @@ const MARK: &str = "?";
 
 thread_local! {
     /// The names requested from the marked object.
-    static ASKED: RefCell<Vec<&'static str>> = RefCell::default();
+    static REQUESTED: RefCell<Vec<&'static str>> = RefCell::default();
 }
 
 /// The values that a reader accepts at one position in a document.
@@ -36,44 +36,44 @@ pub enum Shape {
 }
 
 /// Reads a document with the given value at one position, and returns the error messages.
-type Trial<'a> = &'a dyn Fn(Json) -> String;
+type Probe<'a> = &'a dyn Fn(Json) -> String;
 
 impl Shape {
     /// Infers the shape of the documents that `read` accepts.
-    pub fn of<T>(read: impl Fn(Node) -> Result<T, Vec<Problem>>) -> Self {
-        Self::at(&|document| {
+    pub fn infer<T>(read: impl Fn(Node) -> Result<T, Vec<Problem>>) -> Self {
+        Self::infer_value(&|document| {
             let node = super::json::parse_body(document.to_string().as_bytes());
             let problems = node.map_or_else(|problem| Some(vec![problem]), |it| read(it).err());
             problems.iter().flatten().join("\n")
         })
     }
 
-    fn at(trial: Trial<'_>) -> Self {
+    fn infer_value(probe: Probe<'_>) -> Self {
         // No field accepts both a float and a boolean, unless it accepts everything.
-        let complaints = [json!(0.5), json!(true)].map(trial).join("\n");
-        if complaints.contains(UNSUPPORTED) {
+        let errors = [json!(0.5), json!(true)].map(probe).join("\n");
+        if errors.contains(UNSUPPORTED) {
             return Self::Unsupported;
         }
-        match after(&complaints, "expected ") {
+        match after(&errors, "expected ") {
             None => Self::Any,
-            Some(kind) if kind.contains("object") => Self::object(trial),
+            Some(kind) if kind.contains("object") => Self::infer_object(probe),
             Some(kind) if kind.starts_with("a list") => {
-                Self::List(Self::at(&|item| trial(json!([item]))).into())
+                Self::List(Self::infer_value(&|item| probe(json!([item]))).into())
             }
             // Only a duration that is too short produces an error that names the range.
             Some(kind) if kind.starts_with("a duration such as") => {
-                let complaint = trial(json!("0s"));
-                let range = after(&complaint, "it must be ").map(|range| format!(", {range}"));
+                let error = probe(json!("0s"));
+                let range = after(&error, "it must be ").map(|range| format!(", {range}"));
                 Self::Scalar(format!("a duration{}", range.unwrap_or_default()))
             }
             Some(kind) => Self::Scalar(kind.to_owned()),
         }
     }
 
-    fn object(trial: Trial<'_>) -> Self {
-        trial(json!({MARK: 0}));
-        let names = ASKED.take();
-        let field = |name: &str| Self::at(&|value| trial(json!({name: value})));
+    fn infer_object(probe: Probe<'_>) -> Self {
+        probe(json!({MARK: 0}));
+        let names = REQUESTED.take();
+        let field = |name: &str| Self::infer_value(&|value| probe(json!({name: value})));
         if names.is_empty() {
             return Self::Map(field("key").into());
         }
@@ -83,14 +83,14 @@ impl Shape {
 }
 
 /// Records that a reader requested `name`, if `entries` belong to the marked object.
-pub(super) fn note(entries: &[Entry], name: &'static str) {
+pub(super) fn record_request(entries: &[Entry], name: &'static str) {
     if entries.iter().any(|entry| entry.key == MARK) {
-        ASKED.with_borrow_mut(|asked| asked.push(name));
+        REQUESTED.with_borrow_mut(|requested| requested.push(name));
     }
 }
 
 /// Returns the part of an error message between `start` and the offending value.
-fn after<'a>(complaints: &'a str, start: &str) -> Option<&'a str> {
-    let line = complaints.split_once(start)?.1.lines().next()?;
+fn after<'a>(errors: &'a str, start: &str) -> Option<&'a str> {
+    let line = errors.split_once(start)?.1.lines().next()?;
     line.split(", found").next()?.split(", got").next()
 }

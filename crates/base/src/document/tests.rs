@@ -12,7 +12,7 @@ fn read<T>(
 ) -> Result<T, String> {
     let read = super::read(json::parse_body(text.as_bytes()).unwrap(), dialect, reader);
     read.map(|(value, _)| value)
-        .map_err(|problems| problems[0].in_body())
+        .map_err(|problems| problems[0].to_http_message())
 }
 
 #[test]
@@ -23,25 +23,25 @@ fn lists_are_bounded() {
             fields.get::<Vec<String>>("Tags")
         })
     };
-    assert!(read(LIST_LENGTH_MAX).is_ok());
-    let error = read(LIST_LENGTH_MAX + 1).unwrap_err();
+    assert!(read(MAX_LIST_LENGTH).is_ok());
+    let error = read(MAX_LIST_LENGTH + 1).unwrap_err();
     assert_eq!(error, "field Tags: 1025 elements, at most 1024 are allowed");
 }
 
 #[test]
-fn each_value_of_a_file_has_the_line_where_it_begins() {
+fn file_values_record_their_first_line() {
     let text = "{\"a\": 1\n,\"b\"\n:\n[\ntrue],\n\"c\": {\n}}";
     let file = json::parse_file("f", text).unwrap();
     let lines = file
         .entries()
         .iter()
-        .map(|it| format!("{} {}", it.place, it.node.place));
+        .map(|it| format!("{} {}", it.location, it.node.location));
     assert_eq!(lines.collect::<Vec<_>>(), ["f:1 f:1", "f:2 f:4", "f:6 f:6"]);
     assert!(json::parse_file("f", "{} junk").is_err());
 }
 
 #[test]
-fn a_key_with_a_dot_is_no_path() {
+fn dotted_key_is_not_a_path() {
     let port = |text| {
         read(text, Dialect::File, |fields| {
             fields.section("a").get::<u16>("b")
@@ -83,7 +83,7 @@ fn unknown_fields_are_found_at_every_level() {
         r#"{"Checks":[null,{"TTL":"1s","X":1}]}"#,
         StrictBody,
         |fields| {
-            fields.with("Checks", |all| {
+            fields.get_with("Checks", |all| {
                 all.list(|it| it.object(|check| check.get::<Option<Duration>>("TTL")))
             })
         },
@@ -112,7 +112,7 @@ fn numbers_outside_the_range_name_field_value_and_limit() {
 }
 
 #[test]
-fn durations_are_texts_or_nanoseconds() {
+fn durations_are_strings_or_nanoseconds() {
     let duration = |value: &str| {
         read(&format!("{{\"TTL\":{value}}}"), StrictBody, |fields| {
             fields.get::<Option<Duration>>("TTL")
@@ -134,7 +134,7 @@ fn durations_are_texts_or_nanoseconds() {
 }
 
 #[test]
-fn underscores_do_not_count_where_unknown_fields_are_refused() {
+fn strict_body_ignores_underscores_in_keys() {
     let text = r#"{"script_args":["a",null]}"#;
     let script = |unknown| {
         read(text, unknown, |fields| {
@@ -147,7 +147,7 @@ fn underscores_do_not_count_where_unknown_fields_are_refused() {
 }
 
 #[test]
-fn maps_of_texts_and_lists_are_read_in_order() {
+fn maps_preserve_order() {
     let maps = read(
         r#"{"Meta":{"b":"1","a":null},"Header":{"X":["1","2"],"Y":null}}"#,
         StrictBody,

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use serde_json::Number;
 
 /// Maximum nesting depth of lists and objects.
-pub const DEPTH_MAX: usize = 32;
+pub const MAX_DEPTH: usize = 32;
 
 /// The source location of a value. The default is none, as for values of request bodies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place(pub(crate) Option<Arc<Origin>>);
+pub struct SourceLocation(pub(crate) Option<Arc<Origin>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
@@ -21,10 +21,10 @@ pub struct Origin {
     /// Orders the values of a JSON file that share a line.
     pub(crate) position: usize,
     /// Whether the value was a one-element list that merging appended to an earlier file's list.
-    pub stood_alone: bool,
+    pub was_singleton: bool,
 }
 
-impl Place {
+impl SourceLocation {
     /// Creates a location from a file and line, or from a flag.
     pub fn new(source: impl Into<Arc<str>>, line: Option<usize>) -> Self {
         Self(Some(Arc::new(Origin {
@@ -35,7 +35,7 @@ impl Place {
     }
 
     /// Modifies the origin, if there is one.
-    pub fn change(&mut self, change: impl FnOnce(&mut Origin)) {
+    pub fn update(&mut self, change: impl FnOnce(&mut Origin)) {
         self.0.as_mut().map(Arc::make_mut).map(change);
     }
 
@@ -50,7 +50,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.source().unwrap_or_default())?;
         self.line()
@@ -61,7 +61,7 @@ impl fmt::Display for Place {
 /// A value and its source location.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
-    pub place: Place,
+    pub location: SourceLocation,
     pub value: Value,
 }
 
@@ -81,10 +81,10 @@ pub enum Value {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     pub key: String,
-    pub place: Place,
+    pub location: SourceLocation,
     pub node: Node,
     /// The location of an earlier occurrence of this key in the file, which this entry overrides.
-    pub replaces: Option<Place>,
+    pub replaces: Option<SourceLocation>,
 }
 
 impl Node {

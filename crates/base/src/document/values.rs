@@ -11,15 +11,15 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use serde::de::DeserializeOwned;
 
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 use herald_types::{Address, Datacenter, Meta, Network, NodeId, NodeName};
 
 use super::fields::{Dialect, Field, FromField};
-use super::problem::cut;
+use super::problem::quote_truncated;
 use super::tree::Value;
 
 /// Maximum domain length in bytes. Leaves space for names below it (RFC 1035 §2.3.4).
-const DOMAIN_OCTETS_MAX: usize = 128;
+const MAX_DOMAIN_BYTES: usize = 128;
 
 impl Field<'_> {
     /// Reads a string and converts it with `parse`. In a file, a type error says that `wanted` was
@@ -29,12 +29,12 @@ impl Field<'_> {
         wanted: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        let text = self.text(wanted)?;
-        self.accept(parse(&text))
+        let text = self.string(wanted)?;
+        self.ok_or_reject(parse(&text))
     }
 
     /// Returns `None` for an empty string, which then counts as unset.
-    pub fn filled(&mut self) -> Option<&mut Self> {
+    pub fn non_empty(&mut self) -> Option<&mut Self> {
         (!matches!(self.scalar(), Value::Text(text) if text.is_empty())).then_some(self)
     }
 
@@ -53,7 +53,7 @@ impl Field<'_> {
             return number.try_into().ok();
         }
         let range = format!("{} to {}", range.start(), range.end());
-        self.expected(
+        self.reject_type(
             &format!("a whole number from {range}"),
             &format!("an integer of {range}"),
         )
@@ -61,15 +61,15 @@ impl Field<'_> {
 
     /// Deserializes the value with serde.
     pub fn deserialize<T: DeserializeOwned>(&self) -> Option<T> {
-        self.accept(serde_json::from_value(self.node.to_json()))
+        self.ok_or_reject(serde_json::from_value(self.node.to_json()))
     }
 
-    fn text(&mut self, wanted: &str) -> Option<String> {
+    fn string(&mut self, wanted: &str) -> Option<String> {
         let is_file = self.dialect() == Dialect::File;
         match self.scalar() {
             Value::Text(text) => Some(mem::take(text)),
             Value::Null if !is_file => Some(String::new()),
-            _ => self.expected(wanted, "a string"),
+            _ => self.reject_type(wanted, "a string"),
         }
     }
 
@@ -79,7 +79,7 @@ impl Field<'_> {
         while self.dialect() == Dialect::File
             && let Value::List(items) = &mut self.node.value
             && let [earlier @ .., last] = &mut items[..]
-            && (earlier.is_empty() || last.place.0.as_ref().is_some_and(|it| it.stood_alone))
+            && (earlier.is_empty() || last.location.0.as_ref().is_some_and(|it| it.was_singleton))
         {
             self.node = mem::take(last);
         }
@@ -89,22 +89,22 @@ impl Field<'_> {
 
 /// Reads a DNS domain and returns it in lower case, without a trailing dot.
 pub fn domain(field: &mut Field<'_>) -> Option<String> {
-    let text = field.text("a domain as a string")?;
-    parse_domain(&text).map_or_else(|reason| field.refuse(reason), Some)
+    let text = field.string("a domain as a string")?;
+    parse_domain(&text).map_or_else(|reason| field.reject(reason), Some)
 }
 
 /// Validates a DNS domain and returns it in lower case, without a trailing dot.
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
-    let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_".contains(&octet);
-    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(fits);
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_valid);
     match bare.len() {
-        ..=DOMAIN_OCTETS_MAX if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
-        ..=DOMAIN_OCTETS_MAX => Err(format!(
+        ..=MAX_DOMAIN_BYTES if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
+        ..=MAX_DOMAIN_BYTES => Err(format!(
             "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
         )),
-        octets => Err(format!(
-            "domain has {octets} octets, at most {DOMAIN_OCTETS_MAX} are allowed"
+        bytes => Err(format!(
+            "domain has {bytes} octets, at most {MAX_DOMAIN_BYTES} are allowed"
         )),
     }
 }
@@ -134,13 +134,13 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
 /// Decodes the secret of a TSIG key. The error never includes the secret.
 pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     /// Half the output of SHA-256.
-    const OCTETS_MIN: usize = 16;
+    const MIN_SECRET_BYTES: usize = 16;
     let secret = data_encoding::BASE64.decode(text.as_bytes());
     let secret = secret.map_err(|_| "the secret is not base64")?;
     match secret.len() {
-        OCTETS_MIN.. => Ok(secret),
-        octets => Err(format!(
-            "the secret has {octets} octets, at least {OCTETS_MIN} are needed"
+        MIN_SECRET_BYTES.. => Ok(secret),
+        bytes => Err(format!(
+            "the secret has {bytes} octets, at least {MIN_SECRET_BYTES} are needed"
         )),
     }
 }
@@ -149,7 +149,7 @@ pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
 pub fn headers<T: FromField>(field: &mut Field<'_>) -> Option<Vec<(String, Vec<T>)>> {
     field.map(|values| match values.node.value {
         Value::List(_) | Value::Null => values.get(),
-        _ => values.refuse("expected a list of strings"),
+        _ => values.reject("expected a list of strings"),
     })
 }
 
@@ -167,34 +167,34 @@ macro_rules! from_field {
 pub use from_field;
 
 from_field! {
-    String => |field| field.text("a string"),
+    String => |field| field.string("a string"),
     Cow<'_, str> => |field| field.get::<String>().map(Self::Owned),
-    PathBuf => |field| field.filled()?.get::<String>().map(Self::from),
+    PathBuf => |field| field.non_empty()?.get::<String>().map(Self::from),
     u16 => |field| field.integer(0..=Self::MAX.into()),
     i64 => |field| field.integer(Self::MIN..=Self::MAX),
     u64 => |field| match field.scalar() {
         Value::Number(number) if number.is_u64() => number.as_u64(),
-        _ => field.expected("a whole number of at least 0", "an integer of at least 0"),
+        _ => field.reject_type("a whole number of at least 0", "an integer of at least 0"),
     },
     f64 => |field| match field.scalar() {
         Value::Number(number) => number.as_f64(),
-        _ => field.expected("a number", "a number"),
+        _ => field.reject_type("a number", "a number"),
     },
     bool => |field| match field.scalar() {
         Value::Boolean(value) => Some(*value),
-        _ => field.expected("a boolean", "true or false"),
+        _ => field.reject_type("a boolean", "true or false"),
     },
     Address => |field| match field.dialect() {
         // An earlier release may have accepted what this one rejects.
         Dialect::Journal => Some(Self::from_text(&field.get::<String>()?)),
         _ => field.parse("an IP address or host name as a string", str::parse),
     },
-    NodeName => |field| field.filled()?.parse("a node name as a string", str::parse),
-    NodeId => |field| field.filled()?.parse("a UUID as a string", str::parse),
-    Datacenter => |field| field.filled()?.parse("a datacenter name as a string", str::parse),
+    NodeName => |field| field.non_empty()?.parse("a node name as a string", str::parse),
+    NodeId => |field| field.non_empty()?.parse("a UUID as a string", str::parse),
+    Datacenter => |field| field.non_empty()?.parse("a datacenter name as a string", str::parse),
     Meta => |field| {
         let pairs = field.map(String::from_field)?;
-        field.accept(Self::validated(pairs))
+        field.ok_or_reject(Self::validated(pairs))
     },
     // A bare address is rejected: it may be a typo that locks everyone else out.
     Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
@@ -214,12 +214,16 @@ impl FromField for Duration {
             (_, Value::Number(number)) if !is_file && number.as_i64() >= Some(0) => {
                 return number.as_u64().map(Self::from_nanos);
             }
-            _ => return field.expected("a duration such as \"10s\"", IN_BODY),
+            _ => return field.reject_type("a duration such as \"10s\"", IN_BODY),
         };
-        match field.accept(duration::parse(&text))? {
-            Span::Forward(span) => Some(span),
-            Span::Backward(_) if is_file => field.refuse(format!("duration {text:?} is negative")),
-            Span::Backward(_) => field.refuse(format!("duration {} is below zero", cut(&text))),
+        match field.ok_or_reject(duration::parse(&text))? {
+            SignedDuration::NonNegative(span) => Some(span),
+            SignedDuration::Negative(_) if is_file => {
+                field.reject(format!("duration {text:?} is negative"))
+            }
+            SignedDuration::Negative(_) => {
+                field.reject(format!("duration {} is below zero", quote_truncated(&text)))
+            }
         }
     }
 }

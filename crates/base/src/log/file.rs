@@ -14,7 +14,7 @@ use crate::clock;
 use crate::document::keys;
 
 /// Minimum interval between two error reports.
-const COMPLAINT_PAUSE: Duration = Duration::from_secs(60);
+const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 keys! {
     /// Log file location and rotation settings.
@@ -24,13 +24,13 @@ keys! {
         /// to the name. For a directory, the name is `herald.log`.
         path: PathBuf => key("log_file"),
         /// Size in bytes at which the log file is rotated; 0 means no limit. Default: `0`.
-        octets_max: Option<u64>
+        max_bytes: Option<u64>
             => key_with("log_rotate_bytes", |it| Some(it.integer(0..=i64::MAX).filter(|n| *n > 0))),
         /// Age at which the log file is rotated.
-        age_max: Duration = Duration::from_secs(24 * 3_600)
+        max_age: Duration = Duration::from_secs(24 * 3_600)
             => key_with("log_rotate_duration", |it| it.get().filter(|age| *age > Duration::ZERO)),
         /// Number of rotated log files to retain: 0 retains all, -1 none. Default: `0`.
-        older_max: Option<usize>
+        max_rotated_files: Option<usize>
             => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
                 0 => None,
                 count => Some(count.max(0).try_into().ok()),
@@ -54,11 +54,11 @@ pub struct LogFile {
     config: FileConfig,
     path: PathBuf,
     file: File,
-    octets: u64,
-    begun: Instant,
+    bytes_written: u64,
+    created_at: Instant,
     /// Whether the last write failed, possibly leaving a partial line.
     torn: bool,
-    complained: Option<Instant>,
+    last_error_report: Option<Instant>,
 }
 
 impl LogFile {
@@ -67,16 +67,16 @@ impl LogFile {
     /// # Errors
     /// The file cannot be created, for example because its directory does not exist.
     pub fn create(config: FileConfig) -> Result<Self, FileError> {
-        let (path, file) = begin(&config)?;
-        remove_older(&config, &path);
+        let (path, file) = create_file(&config)?;
+        prune_old_files(&config, &path);
         Ok(Self {
             config,
             path,
             file,
-            octets: 0,
-            begun: clock::monotonic(),
+            bytes_written: 0,
+            created_at: clock::monotonic(),
             torn: false,
-            complained: None,
+            last_error_report: None,
         })
     }
 
@@ -86,28 +86,31 @@ impl LogFile {
     /// The write failed and the line is lost, or rotation failed and the line went to the old file.
     /// An error is returned at most once a minute.
     pub fn write(&mut self, line: &[u8]) -> Result<(), FileError> {
-        let rotated = if self.is_over() {
+        let rotated = if self.needs_rotation() {
             self.rotate()
         } else {
             Ok(())
         };
         let written = self.append(line);
         match rotated.and(written) {
-            Err(error) if self.may_complain() => Err(error),
+            Err(error) if self.should_report_error() => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn is_over(&self) -> bool {
-        let full = self.config.octets_max.is_some_and(|max| self.octets >= max);
-        full || self.begun.elapsed() >= self.config.age_max
+    fn needs_rotation(&self) -> bool {
+        let full = self
+            .config
+            .max_bytes
+            .is_some_and(|max| self.bytes_written >= max);
+        full || self.created_at.elapsed() >= self.config.max_age
     }
 
     /// Switches to a new file. On failure the current file stays in use.
     fn rotate(&mut self) -> Result<(), FileError> {
-        (self.path, self.file) = begin(&self.config)?;
-        (self.octets, self.begun, self.torn) = (0, clock::monotonic(), false);
-        remove_older(&self.config, &self.path);
+        (self.path, self.file) = create_file(&self.config)?;
+        (self.bytes_written, self.created_at, self.torn) = (0, clock::monotonic(), false);
+        prune_old_files(&self.config, &self.path);
         Ok(())
     }
 
@@ -123,23 +126,23 @@ impl LogFile {
             path: self.path.clone(),
             source,
         })?;
-        let octets = u64::try_from(line.len()).unwrap_or(u64::MAX);
-        self.octets = self.octets.saturating_add(octets);
+        let bytes = u64::try_from(line.len()).unwrap_or(u64::MAX);
+        self.bytes_written = self.bytes_written.saturating_add(bytes);
         Ok(())
     }
 
-    fn may_complain(&mut self) -> bool {
-        let recent = |last: Instant| last.elapsed() < COMPLAINT_PAUSE;
-        let may = !self.complained.is_some_and(recent);
-        if may {
-            self.complained = Some(clock::monotonic());
+    fn should_report_error(&mut self) -> bool {
+        let recent = |last: Instant| last.elapsed() < ERROR_REPORT_INTERVAL;
+        let is_due = !self.last_error_report.is_some_and(recent);
+        if is_due {
+            self.last_error_report = Some(clock::monotonic());
         }
-        may
+        is_due
     }
 }
 
 /// Returns the directory, and the prefix and suffix shared by all log file names.
-fn parts(path: &Path) -> (PathBuf, String, String) {
+fn split_path(path: &Path) -> (PathBuf, String, String) {
     let text = path.to_string_lossy();
     if text.ends_with('/') || path.is_dir() {
         return (path.to_owned(), "herald-".to_owned(), ".log".to_owned());
@@ -157,8 +160,8 @@ fn parts(path: &Path) -> (PathBuf, String, String) {
 }
 
 /// Creates a new log file. Fails if the path exists, so a symlink is never followed.
-fn begin(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
-    let (directory, start, end) = parts(&config.path);
+fn create_file(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
+    let (directory, start, end) = split_path(&config.path);
     let time = clock::since_epoch().as_nanos();
     let path = directory.join(format!("{start}{time}{end}"));
     let mut options = OpenOptions::new();
@@ -175,24 +178,24 @@ fn begin(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
 
 /// Deletes the oldest files beyond the retention limit. A failed deletion is retried at the next
 /// rotation.
-fn remove_older(config: &FileConfig, current: &Path) {
-    let Some(older_max) = config.older_max else {
+fn prune_old_files(config: &FileConfig, current: &Path) {
+    let Some(max_rotated) = config.max_rotated_files else {
         return;
     };
-    let (directory, start, end) = parts(&config.path);
-    let begun = |path: &Path| -> Option<u128> {
+    let (directory, start, end) = split_path(&config.path);
+    let created_at = |path: &Path| -> Option<u128> {
         let name = path.file_name()?.to_str()?;
         name.strip_prefix(&start)?.strip_suffix(&end)?.parse().ok()
     };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut older: Vec<(u128, PathBuf)> = entries
+    let mut rotated_files: Vec<(u128, PathBuf)> = entries
         .map(|entry| entry.path())
         .filter(|path| path.file_name() != current.file_name())
-        .filter_map(|path| Some((begun(&path)?, path)))
+        .filter_map(|path| Some((created_at(&path)?, path)))
         .collect();
-    older.sort();
-    let beyond = older.len().saturating_sub(older_max);
-    for (_, path) in older.into_iter().take(beyond) {
+    rotated_files.sort();
+    let excess = rotated_files.len().saturating_sub(max_rotated);
+    for (_, path) in rotated_files.into_iter().take(excess) {
         drop(fs::remove_file(path));
     }
 }
@@ -225,16 +228,16 @@ mod tests {
             files
         }
 
-        fn texts(&self) -> Vec<String> {
+        fn contents(&self) -> Vec<String> {
             self.files().into_iter().map(|(_, text)| text).collect()
         }
 
         fn config(&self, name: &str) -> FileConfig {
             FileConfig {
                 path: self.0.join(name),
-                octets_max: None,
-                age_max: Duration::from_secs(3_600),
-                older_max: None,
+                max_bytes: None,
+                max_age: Duration::from_secs(3_600),
+                max_rotated_files: None,
             }
         }
     }
@@ -246,27 +249,27 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_followed_by_another_and_the_oldest_go() {
+    fn rotates_by_size_and_prunes_oldest() {
         let directory = Directory::new("full");
         fs::write(directory.0.join("herald-other.log"), "not ours").unwrap();
         let config = FileConfig {
-            octets_max: Some(4),
-            older_max: Some(1),
+            max_bytes: Some(4),
+            max_rotated_files: Some(1),
             ..directory.config("")
         };
         let mut log = LogFile::create(config).unwrap();
         for line in ["one\n", "two\n", "three\n", "4\n", "5\n"] {
             log.write(line.as_bytes()).unwrap();
         }
-        assert_eq!(directory.texts(), ["three\n", "4\n5\n", "not ours"]);
+        assert_eq!(directory.contents(), ["three\n", "4\n5\n", "not ours"]);
     }
 
     #[test]
-    fn an_old_file_is_followed_by_another() {
+    fn rotates_by_age() {
         let directory = Directory::new("old");
         let config = FileConfig {
-            age_max: Duration::ZERO,
-            older_max: Some(0),
+            max_age: Duration::ZERO,
+            max_rotated_files: Some(0),
             ..directory.config("agent.txt")
         };
         let mut log = LogFile::create(config).unwrap();
@@ -284,15 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_is_told_once() {
+    fn write_failure_is_reported_once() {
         let directory = Directory::new("gone");
         let missing = LogFile::create(directory.config("none/a.log")).unwrap_err();
-        let complaint = missing.to_string();
-        assert!(
-            complaint.starts_with("log_file: cannot write "),
-            "{complaint}"
-        );
-        assert!(complaint.contains("No such file"), "{complaint}");
+        let message = missing.to_string();
+        assert!(message.starts_with("log_file: cannot write "), "{message}");
+        assert!(message.contains("No such file"), "{message}");
         let mut log = LogFile::create(directory.config("a.log")).unwrap();
         log.file = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let full = log.write(b"one\n").unwrap_err().to_string();

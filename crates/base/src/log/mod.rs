@@ -4,7 +4,7 @@
 
 mod file;
 mod monitor;
-mod rarely;
+mod rate_limit;
 
 use std::fmt::Write as _;
 
@@ -15,7 +15,7 @@ use crate::clock::Utc;
 
 pub use file::{FileConfig, FileError, LogFile};
 pub use monitor::{ListenError, Listener, Monitor};
-pub use rarely::{INTERVAL, OncePerAddress, OncePerHour, OncePerMinute};
+pub use rate_limit::{INTERVAL, OncePerAddress, OncePerHour, OncePerMinute};
 
 /// A log event.
 #[derive(Clone, Debug)]
@@ -43,37 +43,37 @@ pub enum Format {
 
 impl Event<'_> {
     /// Formats the event as one line, including the trailing newline.
-    pub fn line(&self, format: Format) -> String {
+    pub fn to_line(&self, format: Format) -> String {
         match format {
             Format::Plain => {
                 let (time, level) = (self.time, format!("[{}]", self.level));
-                format!("{time} {level:7} {}: {}\n", self.module, self.plain())
+                format!("{time} {level:7} {}: {}\n", self.module, self.to_plain())
             }
-            Format::Json => format!("{}\n", self.json()),
+            Format::Json => format!("{}\n", self.to_json()),
         }
     }
 
     /// Formats the message and fields, escaping control characters so that untrusted input (names,
     /// paths) cannot forge a new line.
-    fn plain(&self) -> String {
+    fn to_plain(&self) -> String {
         let mut text = self.message.to_owned();
         for (position, (name, value)) in self.fields.iter().enumerate() {
             let separator = if position == 0 { ":" } else { "" };
             write!(text, "{separator} {name}={value}").expect("writing to a string does not fail");
         }
-        if !text.contains(is_effective) {
+        if !text.contains(is_terminal_control) {
             return text;
         }
         text.chars()
-            .flat_map(|letter| {
-                let escaped = is_effective(letter).then(|| letter.escape_default());
-                let plain = (!is_effective(letter)).then_some(letter);
+            .flat_map(|ch| {
+                let escaped = is_terminal_control(ch).then(|| ch.escape_default());
+                let plain = (!is_terminal_control(ch)).then_some(ch);
                 escaped.into_iter().flatten().chain(plain)
             })
             .collect()
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let level = self.level.as_str().to_ascii_lowercase();
         let mut line = Map::new();
         line.insert("@level".to_owned(), level.into());
@@ -89,10 +89,10 @@ impl Event<'_> {
 
 /// Returns whether a terminal interprets the character instead of displaying it: it moves the
 /// cursor, breaks the line or changes the text direction.
-pub fn is_effective(letter: char) -> bool {
-    letter.is_control()
+pub fn is_terminal_control(ch: char) -> bool {
+    ch.is_control()
         || matches!(
-            letter,
+            ch,
             '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
         )
 }
@@ -100,13 +100,13 @@ pub fn is_effective(letter: char) -> bool {
 /// Warns, once per `feature`, that the OS rejected something the agent can run without.
 ///
 /// Emulators and sandboxes reject some Linux socket options.
-pub fn optional(feature: &'static str, outcome: Result<(), impl std::fmt::Display>) {
-    static REFUSED: std::sync::Mutex<Vec<&str>> = std::sync::Mutex::new(Vec::new());
-    if let Err(error) = outcome
-        && let Ok(mut refused) = REFUSED.lock()
-        && !refused.contains(&feature)
+pub fn warn_if_unsupported(feature: &'static str, result: Result<(), impl std::fmt::Display>) {
+    static WARNED: std::sync::Mutex<Vec<&str>> = std::sync::Mutex::new(Vec::new());
+    if let Err(error) = result
+        && let Ok(mut warned) = WARNED.lock()
+        && !warned.contains(&feature)
     {
-        refused.push(feature);
+        warned.push(feature);
         tracing::warn!(target: "herald::agent", "continuing without {feature}: {error}");
     }
 }
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_stays_one_line() {
+    fn message_cannot_span_lines() {
         let fields = [("key", "v\u{1b}".to_owned()), ("other", "2".to_owned())];
         let event = Event {
             time: Utc::new(Duration::ZERO),
@@ -128,11 +128,11 @@ mod tests {
             fields: &fields,
         };
         assert_eq!(
-            event.line(Format::Plain),
+            event.to_line(Format::Plain),
             "1970-01-01T00:00:00.000Z [WARN]  http: a\\nb\\u{202e}: key=v\\u{1b} other=2\n"
         );
         assert_eq!(
-            event.line(Format::Json),
+            event.to_line(Format::Json),
             "{\"@level\":\"warn\",\"@message\":\"a\\nb\u{202e}\",\"@module\":\"http\",\
              \"@timestamp\":\"1970-01-01T00:00:00.000Z\",\"key\":\"v\\u001b\",\"other\":\"2\"}\n"
         );

@@ -14,16 +14,16 @@ use super::{Event, Format};
 use crate::clock::{self, Utc};
 
 /// Maximum number of concurrent listeners.
-const LISTENERS_MAX: usize = 16;
+const MAX_LISTENERS: usize = 16;
 
 /// Maximum bytes queued for one listener.
-const WAITING_OCTETS_MAX: usize = 256 * 1024;
+const MAX_QUEUED_BYTES: usize = 256 * 1024;
 
 /// A listener was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
     /// The listener limit is reached. Safe to retry later.
-    #[error("too many log listeners, at most {LISTENERS_MAX} are allowed")]
+    #[error("too many log listeners, at most {MAX_LISTENERS} are allowed")]
     TooMany,
 }
 
@@ -36,7 +36,7 @@ pub struct Monitor {
 #[derive(Debug, Default)]
 struct Shared {
     /// The rank of the most verbose level that a listener wants; 0 while there is no listener.
-    wanted: AtomicU8,
+    max_rank: AtomicU8,
     listeners: Mutex<Vec<Arc<Queue>>>,
 }
 
@@ -45,14 +45,14 @@ struct Shared {
 struct Queue {
     level: Level,
     format: Format,
-    waiting: Mutex<LineQueue>,
+    pending: Mutex<LineQueue>,
 }
 
 #[derive(Debug, Default)]
 struct LineQueue {
     lines: String,
     /// Number of lines dropped after `lines` because the queue was full.
-    lost: u64,
+    dropped: u64,
     waker: Option<Waker>,
 }
 
@@ -72,10 +72,10 @@ impl Monitor {
         let queue = Arc::new(Queue {
             level,
             format,
-            waiting: Mutex::default(),
+            pending: Mutex::default(),
         });
-        self.change(|listeners| {
-            if listeners.len() >= LISTENERS_MAX {
+        self.update_listeners(|listeners| {
+            if listeners.len() >= MAX_LISTENERS {
                 return Err(ListenError::TooMany);
             }
             listeners.push(Arc::clone(&queue));
@@ -86,14 +86,14 @@ impl Monitor {
     }
 
     /// Returns whether any listener wants events of this level.
-    pub fn wants(&self, level: Level) -> bool {
-        rank(level) <= self.shared.wanted.load(Ordering::Relaxed)
+    pub fn is_enabled(&self, level: Level) -> bool {
+        rank(level) <= self.shared.max_rank.load(Ordering::Relaxed)
     }
 
     /// Returns the most verbose level that any listener wants.
-    pub fn verbosity(&self) -> Option<Level> {
-        let wanted = self.shared.wanted.load(Ordering::Relaxed);
-        LEVELS.into_iter().find(|level| rank(*level) == wanted)
+    pub fn max_level(&self) -> Option<Level> {
+        let max_rank = self.shared.max_rank.load(Ordering::Relaxed);
+        LEVELS.into_iter().find(|level| rank(*level) == max_rank)
     }
 
     /// Queues an event for the listeners that want it.
@@ -106,20 +106,20 @@ impl Monitor {
                     Format::Plain => &mut plain,
                     Format::Json => &mut json,
                 };
-                queue.push(line.get_or_insert_with(|| event.line(queue.format)));
+                queue.push(line.get_or_insert_with(|| event.to_line(queue.format)));
             }
         }
     }
 
     /// Applies `change` to the listeners and recomputes the most verbose level.
-    fn change<R>(&self, change: impl FnOnce(&mut Vec<Arc<Queue>>) -> R) -> R {
+    fn update_listeners<R>(&self, change: impl FnOnce(&mut Vec<Arc<Queue>>) -> R) -> R {
         let mut listeners = lock(&self.shared.listeners);
         let result = change(&mut listeners);
         let ranks = listeners.iter().map(|queue| rank(queue.level));
-        let wanted = ranks.max().unwrap_or_default();
-        let before = self.shared.wanted.swap(wanted, Ordering::Relaxed);
+        let max_rank = ranks.max().unwrap_or_default();
+        let before = self.shared.max_rank.swap(max_rank, Ordering::Relaxed);
         drop(listeners);
-        if before != wanted {
+        if before != max_rank {
             // tracing caches for each call site whether it is enabled.
             tracing_core::callsite::rebuild_interest_cache();
         }
@@ -129,15 +129,15 @@ impl Monitor {
 
 impl Queue {
     fn push(&self, line: &str) {
-        let mut waiting = lock(&self.waiting);
-        if waiting.lost > 0 || waiting.lines.len() + line.len() > WAITING_OCTETS_MAX {
+        let mut queued = lock(&self.pending);
+        if queued.dropped > 0 || queued.lines.len() + line.len() > MAX_QUEUED_BYTES {
             // After one drop, drop all later lines too, or they would appear before the notice of
             // the gap.
-            waiting.lost += 1;
+            queued.dropped += 1;
         } else {
-            waiting.lines.push_str(line);
+            queued.lines.push_str(line);
         }
-        if let Some(waker) = waiting.waker.take() {
+        if let Some(waker) = queued.waker.take() {
             waker.wake();
         }
     }
@@ -146,16 +146,16 @@ impl Queue {
 impl Listener {
     /// Polls for the lines queued since the last call. Never returns an empty string.
     pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<String> {
-        let mut waiting = lock(&self.queue.waiting);
-        if waiting.lines.is_empty() && waiting.lost == 0 {
-            waiting.waker = Some(context.waker().clone());
+        let mut queued = lock(&self.queue.pending);
+        if queued.lines.is_empty() && queued.dropped == 0 {
+            queued.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let mut lines = std::mem::take(&mut waiting.lines);
-        let lost = std::mem::take(&mut waiting.lost);
-        drop(waiting);
-        if lost > 0 {
-            lines.push_str(&gap(lost, self.queue.format));
+        let mut lines = std::mem::take(&mut queued.lines);
+        let dropped = std::mem::take(&mut queued.dropped);
+        drop(queued);
+        if dropped > 0 {
+            lines.push_str(&gap_notice(dropped, self.queue.format));
         }
         Poll::Ready(lines)
     }
@@ -165,20 +165,20 @@ impl Drop for Listener {
     fn drop(&mut self) {
         let own = Arc::clone(&self.queue);
         self.monitor
-            .change(|listeners| listeners.retain(|queue| !Arc::ptr_eq(queue, &own)));
+            .update_listeners(|listeners| listeners.retain(|queue| !Arc::ptr_eq(queue, &own)));
     }
 }
 
 /// Formats the notice that tells a listener how many lines it missed.
-fn gap(lost: u64, format: Format) -> String {
+fn gap_notice(dropped: u64, format: Format) -> String {
     let event = Event {
         time: Utc::new(clock::since_epoch()),
         level: Level::WARN,
         module: "monitor",
         message: "this client reads too slowly, lines were left out",
-        fields: &[("lines", lost.to_string())],
+        fields: &[("lines", dropped.to_string())],
     };
-    event.line(format)
+    event.to_line(format)
 }
 
 /// All levels, most severe first.
@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    fn say(monitor: &Monitor, level: Level, message: &str) {
+    fn emit(monitor: &Monitor, level: Level, message: &str) {
         monitor.publish(&Event {
             time: Utc::new(Duration::ZERO),
             level,
@@ -228,74 +228,74 @@ mod tests {
     }
 
     #[test]
-    fn each_listener_hears_its_level_in_its_format() {
+    fn each_listener_gets_its_level_and_format() {
         let monitor = Monitor::default();
-        assert_eq!(monitor.verbosity(), None);
+        assert_eq!(monitor.max_level(), None);
         let mut warn = monitor.listen(Level::WARN, Format::Plain).unwrap();
         let mut debug = monitor.listen(Level::DEBUG, Format::Json).unwrap();
-        assert_eq!(monitor.verbosity(), Some(Level::DEBUG));
-        assert!(monitor.wants(Level::DEBUG) && !monitor.wants(Level::TRACE));
-        say(&monitor, Level::DEBUG, "a");
+        assert_eq!(monitor.max_level(), Some(Level::DEBUG));
+        assert!(monitor.is_enabled(Level::DEBUG) && !monitor.is_enabled(Level::TRACE));
+        emit(&monitor, Level::DEBUG, "a");
         assert_eq!(read(&mut warn), None);
         assert!(read(&mut debug).unwrap().contains("\"@message\":\"a\""));
-        say(&monitor, Level::ERROR, "b");
+        emit(&monitor, Level::ERROR, "b");
         let line = "1970-01-01T00:00:00.000Z [ERROR] test: b\n";
         assert_eq!(read(&mut warn).unwrap(), line);
         drop(debug);
-        assert_eq!(monitor.verbosity(), Some(Level::WARN));
+        assert_eq!(monitor.max_level(), Some(Level::WARN));
         drop(warn);
-        assert!(!monitor.wants(Level::ERROR));
+        assert!(!monitor.is_enabled(Level::ERROR));
     }
 
     #[test]
-    fn a_slow_listener_loses_lines_and_is_told_how_many() {
+    fn slow_listener_loses_lines_and_gets_a_count() {
         let monitor = Monitor::default();
         let mut slow = monitor.listen(Level::INFO, Format::Plain).unwrap();
         let long = "x".repeat(100_000);
         for _ in 0..5 {
-            say(&monitor, Level::INFO, &long);
+            emit(&monitor, Level::INFO, &long);
         }
         // Dropped although it would fit, to preserve the order.
-        say(&monitor, Level::INFO, "short");
+        emit(&monitor, Level::INFO, "short");
         let lines = read(&mut slow).unwrap();
-        assert!(lines.len() < WAITING_OCTETS_MAX + 200);
+        assert!(lines.len() < MAX_QUEUED_BYTES + 200);
         let lines: Vec<_> = lines.lines().collect();
         assert_eq!(lines.len(), 3);
         let gap = "[WARN]  monitor: this client reads too slowly, lines were left out: lines=4";
         assert!(lines[2].ends_with(gap), "{}", lines[2]);
-        say(&monitor, Level::INFO, "again");
+        emit(&monitor, Level::INFO, "again");
         assert!(read(&mut slow).unwrap().ends_with("test: again\n"));
     }
 
     #[test]
-    fn the_number_of_listeners_is_bounded() {
+    fn listener_count_is_limited() {
         let monitor = Monitor::default();
         let listen = || monitor.listen(Level::INFO, Format::Plain);
-        let mut listeners: Vec<_> = (0..LISTENERS_MAX).map(|_| listen().unwrap()).collect();
+        let mut listeners: Vec<_> = (0..MAX_LISTENERS).map(|_| listen().unwrap()).collect();
         assert_eq!(listen().unwrap_err(), ListenError::TooMany);
         listeners.pop();
         assert!(listen().is_ok());
     }
 
     #[test]
-    fn a_listener_that_waits_is_woken() {
+    fn pending_listener_is_woken() {
         let monitor = Monitor::default();
         let mut listener = monitor.listen(Level::INFO, Format::Plain).unwrap();
-        let woken = Arc::new(Wakes::default());
+        let woken = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut context = Context::from_waker(&waker);
         assert!(listener.poll_lines(&mut context).is_pending());
-        say(&monitor, Level::DEBUG, "not wanted");
+        emit(&monitor, Level::DEBUG, "not wanted");
         assert_eq!(woken.0.load(Ordering::Relaxed), 0);
-        say(&monitor, Level::INFO, "wanted");
+        emit(&monitor, Level::INFO, "wanted");
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
         assert!(listener.poll_lines(&mut context).is_ready());
     }
 
     #[derive(Default)]
-    struct Wakes(AtomicU8);
+    struct WakeCounter(AtomicU8);
 
-    impl std::task::Wake for Wakes {
+    impl std::task::Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }

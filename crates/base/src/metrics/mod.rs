@@ -3,9 +3,9 @@
 //! The registry applies the name prefix and the filter; `text` parses and converts the encoder's
 //! output. A metric is either updated when an event occurs or computed at scrape time.
 
-pub mod figures;
+mod computed;
+pub mod macros;
 mod naming;
-mod shown;
 mod text;
 
 use std::any::{Any, TypeId};
@@ -19,9 +19,9 @@ use prometheus_client::registry::{Metric, Registry};
 
 use crate::clock;
 
-pub use figures::{GaugeGuard, Labelled, figures, set_count};
-pub use naming::{Naming, NamingError, Rule};
-use shown::Single;
+use computed::ComputedMetric;
+pub use macros::{GaugeGuard, Labelled, metrics, set_count};
+pub use naming::{FilterRule, Naming, NamingError};
 pub use text::{Family, Kind, Sample};
 
 /// The metrics of one agent. Clones share them.
@@ -41,7 +41,7 @@ struct Shared {
 
 impl Default for Metrics {
     fn default() -> Self {
-        Self::named(Naming::default())
+        Self::with_naming(Naming::default())
     }
 }
 
@@ -52,7 +52,7 @@ impl Metrics {
     }
 
     /// Creates an empty registry with the given prefix and filter.
-    pub fn named(naming: Naming) -> Self {
+    pub fn with_naming(naming: Naming) -> Self {
         Self {
             shared: Arc::new(Shared {
                 naming,
@@ -69,7 +69,7 @@ impl Metrics {
     where
         M: Metric + Clone,
     {
-        let name = self.shared.naming.full(name);
+        let name = self.shared.naming.full_name(name);
         self.add(name, help, metric.clone());
         metric
     }
@@ -79,7 +79,7 @@ impl Metrics {
     ///
     /// # Panics
     /// Never: each set is stored under its own `TypeId`.
-    pub fn set<T>(&self, register: impl FnOnce(&Self) -> T) -> T
+    pub fn get_or_register<T>(&self, register: impl FnOnce(&Self) -> T) -> T
     where
         T: Clone + Send + 'static,
     {
@@ -95,47 +95,60 @@ impl Metrics {
 
     /// Registers a gauge that `read` computes at scrape time. `read` must not call into this
     /// registry.
-    pub fn show<F>(&self, name: &str, help: &str, read: F)
+    pub fn register_gauge_fn<F>(&self, name: &str, help: &str, read: F)
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        let name = self.shared.naming.full(name);
-        self.add(name, help, Single(MetricType::Gauge, read));
+        let name = self.shared.naming.full_name(name);
+        self.add(name, help, ComputedMetric(MetricType::Gauge, read));
     }
 
     /// Registers a family of computed gauges that differ by the value of one label.
-    pub fn show_each<F, const N: usize>(&self, name: &str, help: &str, label: &'static str, read: F)
-    where
+    pub fn register_gauge_family_fn<F, const N: usize>(
+        &self,
+        name: &str,
+        help: &str,
+        label: &'static str,
+        read: F,
+    ) where
         F: Fn() -> [(&'static str, f64); N] + Send + Sync + 'static,
     {
-        let name = self.shared.naming.full(name);
-        self.add(name, help, shown::GaugeFamily { label, read });
+        let name = self.shared.naming.full_name(name);
+        self.add(name, help, computed::GaugeFamily { label, read });
     }
 
     /// Registers a computed gauge without the prefix, for names that are standard across programs.
-    pub fn show_standard<F>(&self, name: &str, help: &str, read: F)
+    pub fn register_standard_gauge<F>(&self, name: &str, help: &str, read: F)
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        self.add(name.to_owned(), help, Single(MetricType::Gauge, read));
+        self.add(
+            name.to_owned(),
+            help,
+            ComputedMetric(MetricType::Gauge, read),
+        );
     }
 
     /// Registers a computed counter without the prefix. The suffix `_total` is added.
-    pub fn show_standard_sum<F>(&self, name: &str, help: &str, read: F)
+    pub fn register_standard_counter<F>(&self, name: &str, help: &str, read: F)
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        self.add(name.to_owned(), help, Single(MetricType::Counter, read));
+        self.add(
+            name.to_owned(),
+            help,
+            ComputedMetric(MetricType::Counter, read),
+        );
     }
 
     /// Registers an info metric with constant labels, such as the build version.
-    pub fn show_info<const N: usize>(
+    pub fn register_info<const N: usize>(
         &self,
         name: &str,
         help: &str,
         labels: [(&'static str, &'static str); N],
     ) {
-        let name = self.shared.naming.full(name);
+        let name = self.shared.naming.full_name(name);
         self.add(name, help, Info::new(labels));
     }
 
@@ -145,7 +158,7 @@ impl Metrics {
     }
 
     /// Encodes the current metrics as `OpenMetrics` 1.0 text.
-    pub fn text(&self) -> String {
+    pub fn to_openmetrics(&self) -> String {
         let mut text = String::new();
         let registry = self.lock();
         if prometheus_client::encoding::text::encode(&mut text, &registry).is_err() {
@@ -156,17 +169,17 @@ impl Metrics {
 
     /// Encodes the current metrics as Prometheus text 0.0.4, for clients that do not request
     /// `OpenMetrics`.
-    pub fn plain_text(&self) -> String {
-        text::to_plain(&self.text())
+    pub fn to_prometheus(&self) -> String {
+        text::to_prometheus(&self.to_openmetrics())
     }
 
     /// Returns the current metric families, in registration order.
     pub fn families(&self) -> Vec<Family> {
-        text::read(&self.text())
+        text::parse(&self.to_openmetrics())
     }
 
     fn add(&self, name: String, help: &str, metric: impl Metric) {
-        if self.shared.naming.shows(&name) {
+        if self.shared.naming.allows(&name) {
             self.lock().register(name, help, metric);
         }
     }
@@ -185,23 +198,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_are_shown() {
+    fn counters_are_exported() {
         let metrics = Metrics::new();
         let queries: Counter =
             metrics.register("dns_queries", "Queries received", Counter::default());
         queries.inc();
-        assert!(metrics.text().contains("herald_dns_queries_total 1"));
+        assert!(
+            metrics
+                .to_openmetrics()
+                .contains("herald_dns_queries_total 1")
+        );
     }
 
     #[test]
-    fn figures_are_computed_when_they_are_asked_for() {
+    fn computed_metrics_are_read_at_scrape_time() {
         let metrics = Metrics::new();
-        metrics.show("rows", "Rows", || 2.0);
-        metrics.show_each("checks", "Checks", "status", || {
+        metrics.register_gauge_fn("rows", "Rows", || 2.0);
+        metrics.register_gauge_family_fn("checks", "Checks", "status", || {
             [("passing", 3.0), ("critical", 0.0)]
         });
-        metrics.show_standard_sum("process_cpu_seconds", "Time", || 1.5);
-        let text = metrics.text();
+        metrics.register_standard_counter("process_cpu_seconds", "Time", || 1.5);
+        let text = metrics.to_openmetrics();
         for line in [
             "herald_rows 2.0",
             "herald_checks{status=\"passing\"} 3.0",
@@ -213,32 +230,32 @@ mod tests {
     }
 
     #[test]
-    fn a_set_of_several_parts_is_registered_once() {
+    fn shared_set_is_registered_once() {
         #[derive(Clone)]
         struct Set(Counter);
         let register =
             |metrics: &Metrics| Set(metrics.register("packets", "Packets", Counter::default()));
         let metrics = Metrics::new();
-        metrics.set(register).0.inc();
-        metrics.set(register).0.inc();
-        let text = metrics.text();
+        metrics.get_or_register(register).0.inc();
+        metrics.get_or_register(register).0.inc();
+        let text = metrics.to_openmetrics();
         assert_eq!(text.matches("herald_packets_total 2").count(), 1, "{text}");
     }
 
     #[test]
-    fn the_prefix_is_a_choice_and_a_filter_hides_what_is_counted() {
+    fn prefix_and_filter_apply_to_export() {
         let naming = Naming {
             prefix: "consul".to_owned(),
             rules: vec!["-consul.http".parse().unwrap()],
             ..Naming::default()
         };
-        let metrics = Metrics::named(naming);
+        let metrics = Metrics::with_naming(naming);
         let hidden: Counter = metrics.register("http_requests", "Requests", Counter::default());
         let shown: Counter = metrics.register("dns_queries", "Queries", Counter::default());
         hidden.inc();
         shown.inc();
         assert_eq!(hidden.get(), 1);
-        let text = metrics.text();
+        let text = metrics.to_openmetrics();
         assert!(text.contains("consul_dns_queries_total 1"), "{text}");
         assert!(!text.contains("requests"), "{text}");
     }

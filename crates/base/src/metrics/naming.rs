@@ -6,7 +6,7 @@ use crate::document::keys;
 use std::str::FromStr;
 
 /// Maximum length of a prefix or rule, in bytes.
-const OCTETS_MAX: usize = 128;
+const MAX_PREFIX_BYTES: usize = 128;
 
 keys! {
     /// The metric name prefix and export filter.
@@ -20,20 +20,20 @@ keys! {
                 .shown("Telemetry.MetricsPrefix"),
         /// Rules that export (`+prefix`) or hide (`-prefix`) metrics. The longest matching rule
         /// wins; on a tie, the metric is hidden.
-        rules: Vec<Rule>
+        rules: Vec<FilterRule>
             => key_with("telemetry.prefix_filter", |rules| {
                 rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
             }),
         /// Whether to export metrics that match no rule of `telemetry.prefix_filter`.
-        otherwise: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
+        filter_default: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
     }
 }
 
 /// A filter rule that exports (`+name`) or hides (`-name`) metrics by prefix. Dots stand for `_`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rule {
-    show: bool,
-    start: String,
+pub struct FilterRule {
+    allow: bool,
+    prefix: String,
 }
 
 /// An invalid metric prefix or filter rule.
@@ -49,10 +49,10 @@ pub enum NamingError {
     #[error("a prefix must not be empty")]
     Empty,
     /// The prefix is too long.
-    #[error("prefix has {octets} octets, at most {OCTETS_MAX} are allowed")]
+    #[error("prefix has {bytes} octets, at most {MAX_PREFIX_BYTES} are allowed")]
     Length {
         /// Its length.
-        octets: usize,
+        bytes: usize,
     },
     /// The prefix has characters that are invalid in a metric name.
     #[error(
@@ -71,12 +71,12 @@ impl Naming {
     /// [`NamingError`].
     pub fn validate_prefix(text: &str) -> Result<String, NamingError> {
         let first = text.chars().next().ok_or(NamingError::Empty)?;
-        if text.len() > OCTETS_MAX {
-            let octets = text.len();
-            return Err(NamingError::Length { octets });
+        if text.len() > MAX_PREFIX_BYTES {
+            let bytes = text.len();
+            return Err(NamingError::Length { bytes });
         }
-        let fits = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '.');
-        if first.is_ascii_digit() || !text.chars().all(fits) {
+        let is_valid = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '.');
+        if first.is_ascii_digit() || !text.chars().all(is_valid) {
             let text = text.to_owned();
             return Err(NamingError::Characters { text });
         }
@@ -84,34 +84,34 @@ impl Naming {
     }
 
     /// Returns `name` with the prefix.
-    pub(super) fn full(&self, name: &str) -> String {
+    pub(super) fn full_name(&self, name: &str) -> String {
         format!("{}_{name}", self.prefix)
     }
 
     /// Returns whether the filter exports the metric with this full name.
-    pub(super) fn shows(&self, name: &str) -> bool {
-        let fitting = self
+    pub(super) fn allows(&self, name: &str) -> bool {
+        let matching = self
             .rules
             .iter()
-            .filter(|rule| name.starts_with(&rule.start));
-        let decisive = fitting.max_by_key(|rule| (rule.start.len(), !rule.show));
-        decisive.map_or(self.otherwise, |rule| rule.show)
+            .filter(|rule| name.starts_with(&rule.prefix));
+        let winner = matching.max_by_key(|rule| (rule.prefix.len(), !rule.allow));
+        winner.map_or(self.filter_default, |rule| rule.allow)
     }
 }
 
-impl FromStr for Rule {
+impl FromStr for FilterRule {
     type Err = NamingError;
     fn from_str(text: &str) -> Result<Self, NamingError> {
-        let (show, start) = match (text.strip_prefix('+'), text.strip_prefix('-')) {
-            (Some(start), _) => (true, start),
-            (_, Some(start)) => (false, start),
+        let (allow, prefix) = match (text.strip_prefix('+'), text.strip_prefix('-')) {
+            (Some(prefix), _) => (true, prefix),
+            (_, Some(prefix)) => (false, prefix),
             _ => {
                 let text = text.to_owned();
                 return Err(NamingError::Sign { text });
             }
         };
-        let start = Naming::validate_prefix(start)?;
-        Ok(Self { show, start })
+        let prefix = Naming::validate_prefix(prefix)?;
+        Ok(Self { allow, prefix })
     }
 }
 
@@ -119,41 +119,41 @@ impl FromStr for Rule {
 mod tests {
     use super::*;
 
-    fn naming(rules: &[&str], otherwise: bool) -> Naming {
+    fn naming(rules: &[&str], filter_default: bool) -> Naming {
         Naming {
             rules: rules.iter().map(|rule| rule.parse().unwrap()).collect(),
-            otherwise,
+            filter_default,
             ..Naming::default()
         }
     }
 
     #[test]
-    fn the_longest_rule_decides() {
+    fn longest_rule_wins() {
         let naming = naming(
             &["-herald.dns", "+herald.dns.query", "-herald.dns.query_s"],
             true,
         );
-        assert!(naming.shows("herald_http_requests"));
-        assert!(!naming.shows("herald_dns_shed"));
-        assert!(naming.shows("herald_dns_query"));
-        assert!(!naming.shows("herald_dns_query_seconds"));
+        assert!(naming.allows("herald_http_requests"));
+        assert!(!naming.allows("herald_dns_shed"));
+        assert!(naming.allows("herald_dns_query"));
+        assert!(!naming.allows("herald_dns_query_seconds"));
     }
 
     #[test]
-    fn of_two_equal_rules_the_one_that_hides_decides() {
-        assert!(!naming(&["+herald", "-herald"], true).shows("herald_x"));
-        assert!(!naming(&["-herald", "+herald"], true).shows("herald_x"));
+    fn hiding_rule_wins_a_tie() {
+        assert!(!naming(&["+herald", "-herald"], true).allows("herald_x"));
+        assert!(!naming(&["-herald", "+herald"], true).allows("herald_x"));
     }
 
     #[test]
-    fn what_no_rule_fits_follows_the_default() {
-        assert!(!naming(&["+herald_dns"], false).shows("herald_http"));
-        assert!(naming(&["+herald_dns"], false).shows("herald_dns_shed"));
+    fn unmatched_metric_follows_default() {
+        assert!(!naming(&["+herald_dns"], false).allows("herald_http"));
+        assert!(naming(&["+herald_dns"], false).allows("herald_dns_shed"));
     }
 
     #[test]
-    fn bad_rules_and_prefixes_are_named() {
-        let error = |text: &str| text.parse::<Rule>().unwrap_err().to_string();
+    fn invalid_rules_and_prefixes_are_rejected() {
+        let error = |text: &str| text.parse::<FilterRule>().unwrap_err().to_string();
         assert_eq!(
             error("herald"),
             "rule \"herald\" must begin with '+' (show) or '-' (hide)"

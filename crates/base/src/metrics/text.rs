@@ -42,10 +42,10 @@ pub struct Sample {
 }
 
 /// Parses all metric families.
-pub(super) fn read(text: &str) -> Vec<Family> {
+pub(super) fn parse(text: &str) -> Vec<Family> {
     let mut families: Vec<Family> = Vec::new();
     for line in text.lines() {
-        if let Some((name, kind)) = type_of(line) {
+        if let Some((name, kind)) = parse_type_line(line) {
             families.push(Family {
                 name: name.to_owned(),
                 kind,
@@ -54,7 +54,7 @@ pub(super) fn read(text: &str) -> Vec<Family> {
         } else if !line.starts_with('#')
             && let Some(family) = families.last_mut()
         {
-            family.samples.extend(sample(&family.name, line));
+            family.samples.extend(parse_sample(&family.name, line));
         }
     }
     families
@@ -62,19 +62,19 @@ pub(super) fn read(text: &str) -> Vec<Family> {
 
 /// Converts to Prometheus text 0.0.4, in which a family is named like its samples and there are no
 /// info metrics or units.
-pub(super) fn to_plain(text: &str) -> String {
+pub(super) fn to_prometheus(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         let help = line.strip_prefix("# HELP ");
         // The suffix on a `# HELP` line depends on the type, which is on the next line.
-        let following = lines.peek().and_then(|next| type_of(next));
+        let following = lines.peek().and_then(|next| parse_type_line(next));
         if let (Some(help), Some((name, kind))) = (help, following) {
-            let suffix = plain_suffix(kind);
+            let suffix = prometheus_suffix(kind);
             let help = help.strip_prefix(name).unwrap_or_default();
             plain.extend(["# HELP ", name, suffix, help, "\n"]);
-        } else if let Some((name, kind)) = type_of(line) {
-            let (suffix, kind) = (plain_suffix(kind), plain_kind(kind));
+        } else if let Some((name, kind)) = parse_type_line(line) {
+            let (suffix, kind) = (prometheus_suffix(kind), prometheus_type(kind));
             plain.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with('#') {
             plain.push_str(line);
@@ -84,7 +84,7 @@ pub(super) fn to_plain(text: &str) -> String {
     plain
 }
 
-fn plain_suffix(kind: Kind) -> &'static str {
+fn prometheus_suffix(kind: Kind) -> &'static str {
     match kind {
         Kind::Counter => "_total",
         Kind::Info => "_info",
@@ -92,7 +92,7 @@ fn plain_suffix(kind: Kind) -> &'static str {
     }
 }
 
-fn plain_kind(kind: Kind) -> &'static str {
+fn prometheus_type(kind: Kind) -> &'static str {
     match kind {
         Kind::Counter => "counter",
         Kind::Gauge | Kind::Info => "gauge",
@@ -102,18 +102,18 @@ fn plain_kind(kind: Kind) -> &'static str {
 }
 
 /// Parses the name and type from a `# TYPE` line.
-fn type_of(line: &str) -> Option<(&str, Kind)> {
+fn parse_type_line(line: &str) -> Option<(&str, Kind)> {
     let (name, kind) = line.strip_prefix("# TYPE ")?.split_once(' ')?;
     Some((name, kind.parse().unwrap_or(Kind::Unknown)))
 }
 
 /// Parses `name_suffix{label="value"} 1`.
-fn sample(family: &str, line: &str) -> Option<Sample> {
+fn parse_sample(family: &str, line: &str) -> Option<Sample> {
     let rest = line.strip_prefix(family)?;
     let end = rest.find(['{', ' '])?;
     let (suffix, rest) = rest.split_at(end);
     let (labels, rest) = match rest.strip_prefix('{') {
-        Some(rest) => labels(rest)?,
+        Some(rest) => parse_labels(rest)?,
         None => (Vec::new(), rest),
     };
     Some(Sample {
@@ -127,27 +127,27 @@ fn sample(family: &str, line: &str) -> Option<Sample> {
 type Labels = Vec<(String, String)>;
 
 /// Parses labels up to the `}`. Also returns the remaining input.
-fn labels(mut rest: &str) -> Option<(Labels, &str)> {
+fn parse_labels(mut rest: &str) -> Option<(Labels, &str)> {
     let mut labels = Vec::new();
     loop {
         if let Some(end) = rest.strip_prefix('}') {
             return Some((labels, end));
         }
         let (name, quoted) = rest.split_once("=\"")?;
-        let (value, after) = value(quoted)?;
+        let (value, after) = parse_label_value(quoted)?;
         labels.push((name.to_owned(), value));
         rest = after.strip_prefix(',').unwrap_or(after);
     }
 }
 
 /// Parses a label value up to its closing quote. Also returns the remaining input.
-fn value(quoted: &str) -> Option<(String, &str)> {
+fn parse_label_value(quoted: &str) -> Option<(String, &str)> {
     let mut value = String::new();
-    let mut letters = quoted.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
+    let mut chars = quoted.char_indices();
+    while let Some((at, ch)) = chars.next() {
+        match ch {
             '"' => return Some((value, quoted.get(at + 1..)?)),
-            '\\' => match letters.next()?.1 {
+            '\\' => match chars.next()?.1 {
                 'n' => value.push('\n'),
                 other => value.push(other),
             },
@@ -180,8 +180,8 @@ h_time_bucket{le=\"+Inf\"} 2
 ";
 
     #[test]
-    fn families_are_read_with_their_labels() {
-        let families = read(TEXT);
+    fn parses_families_with_labels() {
+        let families = parse(TEXT);
         let kinds: Vec<_> = families.iter().map(|f| (f.name.as_str(), f.kind)).collect();
         assert_eq!(
             kinds,
@@ -203,9 +203,9 @@ h_time_bucket{le=\"+Inf\"} 2
     }
 
     #[test]
-    fn the_older_format_names_families_as_their_samples() {
+    fn prometheus_format_names_families_like_their_samples() {
         assert_eq!(
-            to_plain(TEXT),
+            to_prometheus(TEXT),
             "\
 # HELP h_shed_total Queries shed.
 # TYPE h_shed_total counter
@@ -226,8 +226,8 @@ h_time_bucket{le=\"+Inf\"} 2
     }
 
     #[test]
-    fn a_broken_line_is_left_out() {
-        let families = read("# TYPE a gauge\na{x=\"1} 2\na 1\nb 2\n");
+    fn malformed_line_is_skipped() {
+        let families = parse("# TYPE a gauge\na{x=\"1} 2\na 1\nb 2\n");
         assert_eq!(families[0].samples.len(), 1);
     }
 }

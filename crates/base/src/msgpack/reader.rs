@@ -1,7 +1,7 @@
 //! Decodes consecutive values from a byte slice.
 
 /// Maximum nesting depth of a skipped value. Deeper input is rejected.
-pub(super) const DEPTH_MAX: usize = 16;
+pub(super) const MAX_DEPTH: usize = 16;
 
 /// The input is malformed. The rest of it cannot be interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,15 +22,15 @@ pub enum ReadError {
     Range,
     /// The string is not UTF-8.
     #[error("text is not UTF-8")]
-    Text,
+    Utf8,
     /// Arrays and maps are nested too deeply.
-    #[error("values are nested deeper than {DEPTH_MAX}")]
+    #[error("values are nested deeper than {MAX_DEPTH}")]
     Depth,
     /// The value exceeds its size limit.
-    #[error("value is longer than {octets_max} octets")]
+    #[error("value is longer than {max_bytes} octets")]
     Limit {
         /// The limit.
-        octets_max: usize,
+        max_bytes: usize,
     },
 }
 
@@ -45,7 +45,7 @@ macro_rules! read_map {
     }) => {
         $(let mut $name $(: $kind)? = Default::default();)*
         for _ in 0..$reader.map()? {
-            match $reader.octets()? {
+            match $reader.bytes()? {
                 $($key => $name = $value,)*
                 $(key if $part.read(key, $reader)? => {})?
                 _ => $reader.skip()?,
@@ -61,20 +61,20 @@ pub struct Reader<'a> {
     rest: &'a [u8],
     /// How many more entries decoders may create from this input. With `None`, their own limits
     /// apply.
-    pub allowance: Option<usize>,
+    pub entry_budget: Option<usize>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of the input.
-    pub fn new(octets: &'a [u8]) -> Self {
+    pub fn new(bytes: &'a [u8]) -> Self {
         Self {
-            rest: octets,
-            allowance: None,
+            rest: bytes,
+            entry_budget: None,
         }
     }
 
     /// Returns the unread input.
-    pub fn rest(&self) -> &'a [u8] {
+    pub fn remaining(&self) -> &'a [u8] {
         self.rest
     }
 
@@ -96,14 +96,14 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The value is not a map, or the input cannot hold that many pairs.
     pub fn map(&mut self) -> Result<usize, ReadError> {
-        let count = match self.octet()? {
+        let count = match self.byte()? {
             0xc0 => 0,
             marker @ 0x80..=0x8f => usize::from(marker & 0x0f),
             0xde => self.length::<2>()?,
             0xdf => self.length::<4>()?,
             marker => return Err(unexpected(marker, "a map")),
         };
-        self.bounded(count, 2)
+        self.check_count(count, 2)
     }
 
     /// Reads an array header and returns the number of values. Nil is an empty array.
@@ -111,14 +111,14 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The value is not an array, or the input cannot hold that many values.
     pub fn array(&mut self) -> Result<usize, ReadError> {
-        let count = match self.octet()? {
+        let count = match self.byte()? {
             0xc0 => 0,
             marker @ 0x90..=0x9f => usize::from(marker & 0x0f),
             0xdc => self.length::<2>()?,
             0xdd => self.length::<4>()?,
             marker => return Err(unexpected(marker, "an array")),
         };
-        self.bounded(count, 1)
+        self.check_count(count, 1)
     }
 
     /// Reads an array, each value with `read`. The declared length reserves no memory.
@@ -136,8 +136,8 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// The value has another type, or is truncated.
-    pub fn octets(&mut self) -> Result<&'a [u8], ReadError> {
-        let count = match self.octet()? {
+    pub fn bytes(&mut self) -> Result<&'a [u8], ReadError> {
+        let count = match self.byte()? {
             0xc0 => 0,
             marker @ 0xa0..=0xbf => usize::from(marker & 0x1f),
             0xd9 | 0xc4 => self.length::<1>()?,
@@ -151,9 +151,9 @@ impl<'a> Reader<'a> {
     /// Reads a string of either dialect. Nil is empty.
     ///
     /// # Errors
-    /// As [`Reader::octets`], or it is not UTF-8.
-    pub fn text(&mut self) -> Result<&'a str, ReadError> {
-        std::str::from_utf8(self.octets()?).map_err(|_| ReadError::Text)
+    /// As [`Reader::bytes`], or it is not UTF-8.
+    pub fn string(&mut self) -> Result<&'a str, ReadError> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| ReadError::Utf8)
     }
 
     /// Reads a non-negative integer, encoded with any width and signedness. Nil is 0.
@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The value is not a boolean.
     pub fn boolean(&mut self) -> Result<bool, ReadError> {
-        match self.octet()? {
+        match self.byte()? {
             0xc0 | 0xc2 | 0x00 => Ok(false),
             0xc3 | 0x01 => Ok(true),
             marker => Err(unexpected(marker, "a boolean")),
@@ -193,12 +193,12 @@ impl<'a> Reader<'a> {
     pub fn float(&mut self) -> Result<f64, ReadError> {
         match self.peek()? {
             0xca => {
-                self.octet()?;
-                Ok(f32::from_be_bytes(self.array_of()?).into())
+                self.byte()?;
+                Ok(f32::from_be_bytes(self.take_array()?).into())
             }
             0xcb => {
-                self.octet()?;
-                Ok(f64::from_be_bytes(self.array_of()?))
+                self.byte()?;
+                Ok(f64::from_be_bytes(self.take_array()?))
             }
             #[expect(
                 clippy::cast_precision_loss,
@@ -224,7 +224,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The value is truncated or nested too deeply.
     pub fn skip(&mut self) -> Result<(), ReadError> {
-        self.skip_below(DEPTH_MAX)
+        self.skip_nested(MAX_DEPTH)
     }
 
     /// Returns the next value in its encoded form.
@@ -232,19 +232,19 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// As [`Reader::skip`].
     pub fn raw(&mut self) -> Result<&'a [u8], ReadError> {
-        let mut behind = self.clone();
-        behind.skip()?;
-        self.take(self.rest.len() - behind.rest.len())
+        let mut after = self.clone();
+        after.skip()?;
+        self.take(self.rest.len() - after.rest.len())
     }
 
-    fn skip_below(&mut self, depth: usize) -> Result<(), ReadError> {
+    fn skip_nested(&mut self, depth: usize) -> Result<(), ReadError> {
         let values = match self.peek()? {
             0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
             0x90..=0x9f | 0xdc | 0xdd => self.array()?,
-            0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.octets().map(drop),
+            0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.bytes().map(drop),
             _ => {
-                let (octets, _) = measure(self.rest)?.ok_or(ReadError::Truncated)?;
-                return self.take(octets).map(drop);
+                let (bytes, _) = measure(self.rest)?.ok_or(ReadError::Truncated)?;
+                return self.take(bytes).map(drop);
             }
         };
         if values == 0 {
@@ -252,24 +252,24 @@ impl<'a> Reader<'a> {
         }
         let depth = depth.checked_sub(1).ok_or(ReadError::Depth)?;
         for _ in 0..values {
-            self.skip_below(depth)?;
+            self.skip_nested(depth)?;
         }
         Ok(())
     }
 
     fn integer(&mut self) -> Result<i128, ReadError> {
-        Ok(match self.octet()? {
+        Ok(match self.byte()? {
             0xc0 => 0,
             marker @ 0x00..=0x7f => marker.into(),
             marker @ 0xe0..=0xff => i128::from(marker) - 0x100,
-            0xcc => u8::from_be_bytes(self.array_of()?).into(),
-            0xcd => u16::from_be_bytes(self.array_of()?).into(),
-            0xce => u32::from_be_bytes(self.array_of()?).into(),
-            0xcf => u64::from_be_bytes(self.array_of()?).into(),
-            0xd0 => i8::from_be_bytes(self.array_of()?).into(),
-            0xd1 => i16::from_be_bytes(self.array_of()?).into(),
-            0xd2 => i32::from_be_bytes(self.array_of()?).into(),
-            0xd3 => i64::from_be_bytes(self.array_of()?).into(),
+            0xcc => u8::from_be_bytes(self.take_array()?).into(),
+            0xcd => u16::from_be_bytes(self.take_array()?).into(),
+            0xce => u32::from_be_bytes(self.take_array()?).into(),
+            0xcf => u64::from_be_bytes(self.take_array()?).into(),
+            0xd0 => i8::from_be_bytes(self.take_array()?).into(),
+            0xd1 => i16::from_be_bytes(self.take_array()?).into(),
+            0xd2 => i32::from_be_bytes(self.take_array()?).into(),
+            0xd3 => i64::from_be_bytes(self.take_array()?).into(),
             marker => return Err(unexpected(marker, "a whole number")),
         })
     }
@@ -278,13 +278,13 @@ impl<'a> Reader<'a> {
         self.rest.first().copied().ok_or(ReadError::Truncated)
     }
 
-    fn octet(&mut self) -> Result<u8, ReadError> {
-        let (octet, rest) = self.rest.split_first().ok_or(ReadError::Truncated)?;
+    fn byte(&mut self) -> Result<u8, ReadError> {
+        let (byte, rest) = self.rest.split_first().ok_or(ReadError::Truncated)?;
         self.rest = rest;
-        Ok(*octet)
+        Ok(*byte)
     }
 
-    fn array_of<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
+    fn take_array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
         let (taken, rest) = self
             .rest
             .split_first_chunk::<N>()
@@ -294,16 +294,16 @@ impl<'a> Reader<'a> {
     }
 
     fn length<const N: usize>(&mut self) -> Result<usize, ReadError> {
-        let octets = self.array_of::<N>()?;
-        Ok(octets
+        let bytes = self.take_array::<N>()?;
+        Ok(bytes
             .iter()
-            .fold(0, |length, octet| length << 8 | usize::from(*octet)))
+            .fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
     /// Rejects a count that the remaining input cannot hold, since each value takes at least one
     /// byte.
-    fn bounded(&self, count: usize, octets_each: usize) -> Result<usize, ReadError> {
-        if count > self.rest.len() / octets_each {
+    fn check_count(&self, count: usize, bytes_each: usize) -> Result<usize, ReadError> {
+        if count > self.rest.len() / bytes_each {
             return Err(ReadError::Truncated);
         }
         Ok(count)
@@ -320,7 +320,7 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
     let Some((&marker, rest)) = value.split_first() else {
         return Ok(None);
     };
-    let fixed = |octets| Ok(Some((octets, 0)));
+    let fixed = |bytes| Ok(Some((bytes, 0)));
     let (width, extra) = match marker {
         0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
         0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
@@ -348,7 +348,7 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
     };
     let count = length
         .iter()
-        .fold(0, |count: usize, octet| count << 8 | usize::from(*octet));
+        .fold(0, |count: usize, byte| count << 8 | usize::from(*byte));
     Ok(Some(match marker {
         0xdc | 0xdd => (1 + width, count),
         0xde | 0xdf => (1 + width, count.saturating_mul(2)),

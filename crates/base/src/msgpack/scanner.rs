@@ -1,6 +1,6 @@
 //! Finds value boundaries in input that arrives in pieces.
 
-use super::reader::{DEPTH_MAX, ReadError, measure};
+use super::reader::{MAX_DEPTH, ReadError, measure};
 
 /// Steps over values without decoding them, and resumes when more input arrives.
 ///
@@ -12,16 +12,16 @@ pub struct Scanner {
     position: usize,
     /// Number of values still expected at each nesting level, innermost last.
     pending: Vec<usize>,
-    octets_max: usize,
+    max_bytes: usize,
 }
 
 impl Scanner {
     /// Creates a scanner for `values` values, with a limit on their total size in bytes.
-    pub fn new(values: usize, octets_max: usize) -> Self {
+    pub fn new(values: usize, max_bytes: usize) -> Self {
         Self {
             position: 0,
             pending: vec![values],
-            octets_max,
+            max_bytes,
         }
     }
 
@@ -39,21 +39,21 @@ impl Scanner {
             let Some(value) = input.get(self.position..) else {
                 return Ok(None);
             };
-            let Some((octets, inner)) = measure(value)? else {
+            let Some((bytes, inner)) = measure(value)? else {
                 return Ok(None);
             };
             *values -= 1;
-            self.position = self.position.saturating_add(octets);
+            self.position = self.position.saturating_add(bytes);
             // Each nested value takes at least one byte.
-            if self.position.saturating_add(inner) > self.octets_max {
+            if self.position.saturating_add(inner) > self.max_bytes {
                 return Err(ReadError::Limit {
-                    octets_max: self.octets_max,
+                    max_bytes: self.max_bytes,
                 });
             }
             if inner > 0 {
                 self.pending.push(inner);
                 // The first counter is not a nesting level.
-                if self.pending.len() > DEPTH_MAX + 1 {
+                if self.pending.len() > MAX_DEPTH + 1 {
                     return Err(ReadError::Depth);
                 }
             }

@@ -39,56 +39,56 @@ impl<'b> Writer<'b> {
     /// Writes the header of a map with `pairs` pairs.
     pub fn map(&mut self, pairs: usize) {
         match u16::try_from(pairs) {
-            Ok(pairs @ 0..=15) => self.out.push(0x80 | low(pairs)),
-            Ok(pairs) => self.marked(0xde, &pairs.to_be_bytes()),
-            Err(_) => self.marked(0xdf, &length(pairs).to_be_bytes()),
+            Ok(pairs @ 0..=15) => self.out.push(0x80 | low_byte(pairs)),
+            Ok(pairs) => self.write_marked(0xde, &pairs.to_be_bytes()),
+            Err(_) => self.write_marked(0xdf, &length(pairs).to_be_bytes()),
         }
     }
 
     /// Writes a map key. The value must follow.
     pub fn key(&mut self, key: &str) -> &mut Self {
-        self.text(key);
+        self.string(key);
         self
     }
 
     /// Writes the header of an array with `values` values.
     pub fn array(&mut self, values: usize) {
         match u16::try_from(values) {
-            Ok(values @ 0..=15) => self.out.push(0x90 | low(values)),
-            Ok(values) => self.marked(0xdc, &values.to_be_bytes()),
-            Err(_) => self.marked(0xdd, &length(values).to_be_bytes()),
+            Ok(values @ 0..=15) => self.out.push(0x90 | low_byte(values)),
+            Ok(values) => self.write_marked(0xdc, &values.to_be_bytes()),
+            Err(_) => self.write_marked(0xdd, &length(values).to_be_bytes()),
         }
     }
 
     /// Writes a string.
-    pub fn text(&mut self, text: &str) {
+    pub fn string(&mut self, text: &str) {
         match (text.len(), self.dialect) {
-            (octets @ 32..=255, Dialect::New) => {
-                self.marked(0xd9, &[u8::try_from(octets).unwrap_or(u8::MAX)]);
+            (bytes @ 32..=255, Dialect::New) => {
+                self.write_marked(0xd9, &[u8::try_from(bytes).unwrap_or(u8::MAX)]);
                 self.out.extend_from_slice(text.as_bytes());
             }
-            _ => self.family(text.as_bytes()),
+            _ => self.old_raw(text.as_bytes()),
         }
     }
 
     /// Writes binary data.
-    pub fn octets(&mut self, octets: &[u8]) {
+    pub fn bytes(&mut self, bytes: &[u8]) {
         if self.dialect == Dialect::Old {
-            return self.family(octets);
+            return self.old_raw(bytes);
         }
-        match (u8::try_from(octets.len()), u16::try_from(octets.len())) {
-            (Ok(count), _) => self.marked(0xc4, &[count]),
-            (_, Ok(count)) => self.marked(0xc5, &count.to_be_bytes()),
-            _ => self.marked(0xc6, &length(octets.len()).to_be_bytes()),
+        match (u8::try_from(bytes.len()), u16::try_from(bytes.len())) {
+            (Ok(count), _) => self.write_marked(0xc4, &[count]),
+            (_, Ok(count)) => self.write_marked(0xc5, &count.to_be_bytes()),
+            _ => self.write_marked(0xc6, &length(bytes.len()).to_be_bytes()),
         }
-        self.out.extend_from_slice(octets);
+        self.out.extend_from_slice(bytes);
     }
 
     /// Writes binary data, or nil if it is empty, as Go does.
-    pub fn octets_or_nil(&mut self, octets: &[u8]) {
-        match octets {
+    pub fn bytes_or_nil(&mut self, bytes: &[u8]) {
+        match bytes {
             [] => self.nil(),
-            _ => self.octets(octets),
+            _ => self.bytes(bytes),
         }
     }
 
@@ -103,8 +103,8 @@ impl<'b> Writer<'b> {
     /// Writes an address as 4 or 16 bytes.
     pub fn ip(&mut self, address: IpAddr) {
         match address {
-            IpAddr::V4(address) => self.octets(&address.octets()),
-            IpAddr::V6(address) => self.octets(&address.octets()),
+            IpAddr::V4(address) => self.bytes(&address.octets()),
+            IpAddr::V6(address) => self.bytes(&address.octets()),
         }
     }
 
@@ -117,10 +117,10 @@ impl<'b> Writer<'b> {
             u32::try_from(number),
         ) {
             (Ok(number @ 0..=0x7f), ..) => self.out.push(number),
-            (Ok(number), ..) => self.marked(0xcc, &[number]),
-            (_, Ok(number), _) => self.marked(0xcd, &number.to_be_bytes()),
-            (.., Ok(number)) => self.marked(0xce, &number.to_be_bytes()),
-            _ => self.marked(0xcf, &number.to_be_bytes()),
+            (Ok(number), ..) => self.write_marked(0xcc, &[number]),
+            (_, Ok(number), _) => self.write_marked(0xcd, &number.to_be_bytes()),
+            (.., Ok(number)) => self.write_marked(0xce, &number.to_be_bytes()),
+            _ => self.write_marked(0xcf, &number.to_be_bytes()),
         }
     }
 
@@ -135,10 +135,10 @@ impl<'b> Writer<'b> {
             i32::try_from(number),
         ) {
             (Ok(number @ -32..), ..) => self.out.extend_from_slice(&number.to_be_bytes()),
-            (Ok(number), ..) => self.marked(0xd0, &number.to_be_bytes()),
-            (_, Ok(number), _) => self.marked(0xd1, &number.to_be_bytes()),
-            (.., Ok(number)) => self.marked(0xd2, &number.to_be_bytes()),
-            _ => self.marked(0xd3, &number.to_be_bytes()),
+            (Ok(number), ..) => self.write_marked(0xd0, &number.to_be_bytes()),
+            (_, Ok(number), _) => self.write_marked(0xd1, &number.to_be_bytes()),
+            (.., Ok(number)) => self.write_marked(0xd2, &number.to_be_bytes()),
+            _ => self.write_marked(0xd3, &number.to_be_bytes()),
         }
     }
 
@@ -149,7 +149,7 @@ impl<'b> Writer<'b> {
 
     /// Writes a 64-bit float.
     pub fn float(&mut self, number: f64) {
-        self.marked(0xcb, &number.to_be_bytes());
+        self.write_marked(0xcb, &number.to_be_bytes());
     }
 
     /// Writes nil.
@@ -164,23 +164,23 @@ impl<'b> Writer<'b> {
     }
 
     /// Writes the old dialect's single type for strings and binary data.
-    fn family(&mut self, octets: &[u8]) {
-        match u16::try_from(octets.len()) {
-            Ok(count @ 0..=31) => self.out.push(0xa0 | low(count)),
-            Ok(count) => self.marked(0xda, &count.to_be_bytes()),
-            Err(_) => self.marked(0xdb, &length(octets.len()).to_be_bytes()),
+    fn old_raw(&mut self, bytes: &[u8]) {
+        match u16::try_from(bytes.len()) {
+            Ok(count @ 0..=31) => self.out.push(0xa0 | low_byte(count)),
+            Ok(count) => self.write_marked(0xda, &count.to_be_bytes()),
+            Err(_) => self.write_marked(0xdb, &length(bytes.len()).to_be_bytes()),
         }
-        self.out.extend_from_slice(octets);
+        self.out.extend_from_slice(bytes);
     }
 
-    fn marked(&mut self, marker: u8, octets: &[u8]) {
+    fn write_marked(&mut self, marker: u8, bytes: &[u8]) {
         self.out.push(marker);
-        self.out.extend_from_slice(octets);
+        self.out.extend_from_slice(bytes);
     }
 }
 
 /// Returns the count for a fix-size header, which has at most five bits for it.
-fn low(count: u16) -> u8 {
+fn low_byte(count: u16) -> u8 {
     count.to_be_bytes()[1]
 }
 

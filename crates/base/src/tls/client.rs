@@ -12,8 +12,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::credentials::{self, Identity};
-use super::error::{TlsError, in_plain_words};
-use super::trust::{Trust, system_authorities};
+use super::error::{TlsError, explain_handshake_error};
+use super::trust::{Trust, system_roots};
 
 /// TLS settings of a command. The default trusts the system CAs, verifies the server and presents
 /// no certificate.
@@ -50,12 +50,16 @@ impl TlsClient {
         let trust = if settings.skip_verify {
             Trust::AnyCertificate
         } else {
-            Trust::Named(Arc::new(authorities(settings)?))
+            Trust::Named(Arc::new(load_roots(settings)?))
         };
-        let config = trust.client(identity(settings)?)?;
+        let config = trust.client_config(load_identity(settings)?)?;
         Ok(Self {
             connector: TlsConnector::from(Arc::new(config)),
-            server_name: settings.server_name.as_deref().map(name).transpose()?,
+            server_name: settings
+                .server_name
+                .as_deref()
+                .map(parse_server_name)
+                .transpose()?,
         })
     }
 
@@ -69,29 +73,30 @@ impl TlsClient {
     {
         let name = match &self.server_name {
             Some(name) => name.clone(),
-            None => name(host).map_err(|it| io::Error::new(io::ErrorKind::InvalidInput, it))?,
+            None => parse_server_name(host)
+                .map_err(|it| io::Error::new(io::ErrorKind::InvalidInput, it))?,
         };
         let connected = self.connector.connect(name, stream).await;
-        connected.map_err(|error| in_plain_words(&error))
+        connected.map_err(|error| explain_handshake_error(&error))
     }
 }
 
-fn name(text: &str) -> Result<ServerName<'static>, TlsError> {
+fn parse_server_name(text: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(text.to_owned()).map_err(|_| TlsError::ServerName(text.to_owned()))
 }
 
 /// Loads the configured CAs, or else the system's.
-fn authorities(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
+fn load_roots(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
     let both = "either a file or a directory of authorities, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
         (Some(_), Some(_)) => Err(TlsError::Combination(both)),
-        (None, None) => system_authorities(),
-        (file, directory) => Ok(credentials::authorities(file, directory)?),
+        (None, None) => system_roots(),
+        (file, directory) => Ok(credentials::load_roots(file, directory)?),
     }
 }
 
 /// Loads the client certificate and its key, if configured.
-fn identity(settings: &TlsSettings) -> Result<Option<Identity<'_>>, TlsError> {
+fn load_identity(settings: &TlsSettings) -> Result<Option<Identity<'_>>, TlsError> {
     match (&settings.client_cert, &settings.client_key) {
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(Identity::read(certificate, key)?)),

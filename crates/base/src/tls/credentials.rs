@@ -56,7 +56,7 @@ pub struct Identity<'a> {
     /// The certificate and its intermediates.
     chain: Vec<CertificateDer<'static>>,
     /// The certificate's private key.
-    secret: PrivateKeyDer<'static>,
+    private_key: PrivateKeyDer<'static>,
 }
 
 impl<'a> Identity<'a> {
@@ -65,27 +65,27 @@ impl<'a> Identity<'a> {
     /// # Errors
     /// [`CredentialsError`].
     pub(crate) fn read(certificate: &'a Path, key: &'a Path) -> Result<Self, CredentialsError> {
-        let chain = certificates("certificate", certificate)?;
-        let secret = PrivateKeyDer::from_pem_file(key);
-        let secret = secret.map_err(|error| unreadable("key", key, error))?;
+        let chain = read_certificates("certificate", certificate)?;
+        let private_key = PrivateKeyDer::from_pem_file(key);
+        let private_key = private_key.map_err(|error| read_error("key", key, error))?;
         Ok(Self {
             certificate,
             key,
             chain,
-            secret,
+            private_key,
         })
     }
 
     /// Passes the chain and key to rustls through `install`, and names the files in any error.
-    pub(super) fn present<T>(
+    pub(super) fn install_with<T>(
         self,
-        take: impl FnOnce(
+        install: impl FnOnce(
             Vec<CertificateDer<'static>>,
             PrivateKeyDer<'static>,
         ) -> Result<T, rustls::Error>,
     ) -> Result<T, CredentialsError> {
         let path = self.certificate.to_owned();
-        take(self.chain, self.secret).map_err(|source| match source {
+        install(self.chain, self.private_key).map_err(|source| match source {
             rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch) => {
                 CredentialsError::Mismatch {
                     certificate: path,
@@ -101,31 +101,31 @@ impl<'a> Identity<'a> {
 ///
 /// # Errors
 /// [`CredentialsError`].
-pub(crate) fn authorities(
+pub(crate) fn load_roots(
     file: Option<&Path>,
     directory: Option<&Path>,
 ) -> Result<RootCertStore, CredentialsError> {
     let files = match (file, directory) {
-        (None, Some(directory)) => files_of(directory)?,
+        (None, Some(directory)) => list_ca_files(directory)?,
         _ => Vec::from_iter(file.map(Path::to_owned)),
     };
     let mut store = RootCertStore::empty();
     for file in &files {
-        for certificate in certificates("authorities", file)? {
+        for certificate in read_certificates("authorities", file)? {
             let added = store.add(certificate);
-            added.map_err(|error| unreadable("authorities", file, error))?;
+            added.map_err(|error| read_error("authorities", file, error))?;
         }
     }
     Ok(store)
 }
 
 /// Lists the files of a CA directory in name order. An empty directory is an error.
-fn files_of(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
+fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
     let kind = "directory of authorities";
-    let failed = |error: io::Error| unreadable(kind, directory, error);
+    let to_error = |error: io::Error| read_error(kind, directory, error);
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(directory).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
+    for entry in std::fs::read_dir(directory).map_err(to_error)? {
+        let path = entry.map_err(to_error)?.path();
         if path.is_file() {
             files.push(path);
         }
@@ -140,15 +140,15 @@ fn files_of(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
     }
 }
 
-fn certificates(
+fn read_certificates(
     kind: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
-    let failed = |error| unreadable(kind, path, error);
+    let to_error = |error| read_error(kind, path, error);
     let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
-        .map_err(failed)?
+        .map_err(to_error)?
         .collect();
-    let found = found.map_err(failed)?;
+    let found = found.map_err(to_error)?;
     if found.is_empty() {
         let path = path.to_owned();
         return Err(CredentialsError::Empty { kind, path });
@@ -156,7 +156,7 @@ fn certificates(
     Ok(found)
 }
 
-fn unreadable(kind: &'static str, path: &Path, error: impl Display) -> CredentialsError {
+fn read_error(kind: &'static str, path: &Path, error: impl Display) -> CredentialsError {
     CredentialsError::File {
         kind,
         path: path.to_owned(),

@@ -15,7 +15,7 @@ pub enum TlsError {
     Combination(&'static str),
     /// A setting requires another one.
     #[error("{setting} needs {lacking}")]
-    Lacking {
+    MissingSetting {
         /// The setting that has the requirement.
         setting: &'static str,
         /// What is missing, and why.
@@ -39,17 +39,17 @@ pub enum TlsError {
 }
 
 /// Rewords a handshake error for operators.
-pub fn in_plain_words(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), refusal(error))
+pub fn explain_handshake_error(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), describe(error))
 }
 
 /// Returns the rustls message, except for certificate errors whose wording is cryptic.
-fn refusal(error: &io::Error) -> String {
+fn describe(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    let Some(rustls::Error::InvalidCertificate(verdict)) = inner else {
+    let Some(rustls::Error::InvalidCertificate(cause)) = inner else {
         return error.to_string();
     };
-    match verdict {
+    match cause {
         rustls::CertificateError::UnknownIssuer => {
             "certificate is signed by an authority that is not trusted here".to_owned()
         }

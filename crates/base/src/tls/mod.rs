@@ -7,13 +7,13 @@ mod client;
 mod cluster;
 mod credentials;
 mod error;
-mod spellings;
+mod settings;
 mod trust;
 
 pub use self::client::{TlsClient, TlsSettings};
 pub use self::cluster::{Tls, TlsConfig};
 pub use self::credentials::CredentialsError;
 pub use self::error::TlsError;
-pub use self::error::in_plain_words;
-pub use self::spellings::spelling;
-pub use self::trust::{Trust, system_authorities};
+pub use self::error::explain_handshake_error;
+pub use self::settings::configured_key;
+pub use self::trust::{Trust, system_roots};

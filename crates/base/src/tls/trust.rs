@@ -25,11 +25,11 @@ pub enum Trust {
 
 impl Trust {
     /// Builds a client configuration that presents `identity`, if given.
-    pub fn client(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
+    pub fn client_config(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let nameless = |authorities| {
-            Arc::new(NamelessVerifier {
+            Arc::new(AnyNameVerifier {
                 authorities,
                 algorithms,
             })
@@ -49,12 +49,12 @@ impl Trust {
         let Some(identity) = identity else {
             return Ok(builder.with_no_client_auth());
         };
-        Ok(identity.present(|chain, key| builder.with_client_auth_cert(chain, key))?)
+        Ok(identity.install_with(|chain, key| builder.with_client_auth_cert(chain, key))?)
     }
 }
 
 /// Loads the system's trusted CAs. `SSL_CERT_FILE` and `SSL_CERT_DIR` override their location.
-pub fn system_authorities() -> Result<RootCertStore, TlsError> {
+pub fn system_roots() -> Result<RootCertStore, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut store = RootCertStore::empty();
     // Some systems have CA certificates that rustls cannot parse; skip those.
@@ -69,12 +69,12 @@ pub fn system_authorities() -> Result<RootCertStore, TlsError> {
 /// Verifies signatures and, given `authorities`, the chain and its validity dates, but never the
 /// name.
 #[derive(Debug)]
-struct NamelessVerifier {
+struct AnyNameVerifier {
     authorities: Option<Arc<RootCertStore>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for NamelessVerifier {
+impl ServerCertVerifier for AnyNameVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

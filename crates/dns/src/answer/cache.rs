@@ -14,9 +14,9 @@ use herald_store::catalog::index::Slot;
 /// Entries per set. The table is set-associative, and the number of sets is a power of two.
 const WAYS: usize = 4;
 /// Initial size of the table.
-const SLOTS_MIN: usize = 64;
+const MIN_SLOTS: usize = 64;
 /// Maximum size of the table.
-const SLOTS_MAX: usize = 65_536;
+const MAX_SLOTS: usize = 65_536;
 
 /// A view that does not change while it is held.
 pub(crate) type View<V> = Guard<Option<Arc<V>>>;
@@ -32,13 +32,13 @@ struct Entry<V> {
 
 /// Slots by ASCII-lowercased name. Allocates nothing until the first insert.
 #[derive(Debug)]
-pub(crate) struct Cache<V> {
+pub(crate) struct SlotCache<V> {
     entries: Vec<Option<Entry<V>>>,
     seed: u64,
     victim: usize,
 }
 
-impl<V> Cache<V> {
+impl<V> SlotCache<V> {
     /// Creates an empty cache. The seed keeps attackers from choosing names that collide.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
@@ -61,10 +61,10 @@ impl<V> Cache<V> {
         find: impl FnOnce() -> Option<(Arc<Slot<V>>, u32)>,
     ) -> Option<(View<V>, u32)> {
         let hash = hash(self.seed, key);
-        let start = self.start(hash);
+        let start = self.set_start(hash);
         let ways = self.entries.get_mut(start..start + WAYS);
-        for place in ways.into_iter().flatten() {
-            let Some(entry) = place else { continue };
+        for way in ways.into_iter().flatten() {
+            let Some(entry) = way else { continue };
             if entry.hash == hash && *entry.key == *key {
                 let view = entry.slot.load();
                 if view.is_some() {
@@ -72,7 +72,7 @@ impl<V> Cache<V> {
                     return Some((view, entry.ttl));
                 }
                 // The name was removed. It may have been registered again with a new slot.
-                *place = None;
+                *way = None;
                 break;
             }
         }
@@ -90,7 +90,7 @@ impl<V> Cache<V> {
         view.is_some().then_some((view, ttl))
     }
 
-    fn start(&self, hash: u64) -> usize {
+    fn set_start(&self, hash: u64) -> usize {
         let sets = self.entries.len() / WAYS;
         // `sets` is a power of two or zero.
         let mask = u64::try_from(sets.saturating_sub(1)).unwrap_or(0);
@@ -98,43 +98,41 @@ impl<V> Cache<V> {
     }
 
     fn insert(&mut self, entry: Entry<V>) {
-        let free = |place: &&mut Option<Entry<V>>| {
-            place
-                .as_ref()
-                .is_none_or(|entry| entry.slot.load().is_none())
+        let free = |way: &&mut Option<Entry<V>>| {
+            way.as_ref().is_none_or(|entry| entry.slot.load().is_none())
         };
         loop {
-            let start = self.start(entry.hash);
+            let start = self.set_start(entry.hash);
             let ways = self.entries.get_mut(start..start + WAYS);
-            if let Some(place) = ways.into_iter().flatten().find(free) {
-                *place = Some(entry);
+            if let Some(way) = ways.into_iter().flatten().find(free) {
+                *way = Some(entry);
                 return;
             }
-            if self.entries.len() < SLOTS_MAX {
+            if self.entries.len() < MAX_SLOTS {
                 self.grow();
                 continue;
             }
             // The table is at its maximum size and the set is full: evict round-robin.
             self.victim = (self.victim + 1) % WAYS;
-            if let Some(place) = self.entries.get_mut(start + self.victim) {
-                *place = Some(entry);
+            if let Some(way) = self.entries.get_mut(start + self.victim) {
+                *way = Some(entry);
             }
             return;
         }
     }
 
     fn grow(&mut self) {
-        let length = (self.entries.len() * 4).clamp(SLOTS_MIN, SLOTS_MAX);
+        let length = (self.entries.len() * 4).clamp(MIN_SLOTS, MAX_SLOTS);
         let mut larger = Vec::with_capacity(length);
         larger.resize_with(length, || None);
         let smaller = std::mem::replace(&mut self.entries, larger);
         for entry in smaller.into_iter().flatten() {
-            let start = self.start(entry.hash);
+            let start = self.set_start(entry.hash);
             let ways = self.entries.get_mut(start..start + WAYS);
             // Each old set spreads over four new ones. An entry that does not fit is reloaded on
             // its next use.
-            if let Some(place) = ways.into_iter().flatten().find(|place| place.is_none()) {
-                *place = Some(entry);
+            if let Some(way) = ways.into_iter().flatten().find(|way| way.is_none()) {
+                *way = Some(entry);
             }
         }
     }
@@ -152,6 +150,6 @@ fn hash(seed: u64, key: &[u8]) -> u64 {
     for word in words {
         state = mix(state, u64::from_le_bytes(*word));
     }
-    let append = |word: u64, octet: &u8| word << 8 | u64::from(*octet);
+    let append = |word: u64, byte: &u8| word << 8 | u64::from(*byte);
     mix(state, rest.iter().fold(0, append))
 }

@@ -1,7 +1,7 @@
 //! Answers queries in place from the catalog's views. This module routes each query, and sets the
 //! RCODE and flags.
 //!
-//! `question` decodes the query and `query_name` parses its name. `service`, `node`, `zone` and
+//! `question` decodes the query and `prepared_query_name` parses its name. `service`, `node`, `zone` and
 //! `reverse` decide which records there are, and `encode` writes them over the query. Nothing here
 //! locks or waits, and nothing allocates once the queried names are cached. `remote` answers from
 //! another datacenter's views. `dispatch` picks out the queries for the recursors, the alias
@@ -10,15 +10,15 @@
 //! **Invariant**: an accepted query always gets a reply.
 
 pub(crate) mod cache;
-mod elsewhere;
-mod handover;
+mod dispatch;
 pub(crate) mod instances;
 pub(crate) mod partial;
+pub(crate) mod partial_log;
 pub(crate) mod prepared;
+pub(crate) mod query_name;
 pub(crate) mod records;
-pub(crate) mod reminders;
-pub(crate) mod subject;
-pub(crate) mod tools;
+mod remote;
+pub(crate) mod state;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,23 +29,23 @@ use prometheus_client::metrics::counter::Counter;
 use herald_store::Reader;
 use herald_types::Datacenter;
 
-use self::prepared::QueryQuestion;
+use self::partial_log::PartialAnswerLog;
+use self::prepared::PreparedQuestion;
+use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
-use self::reminders::Reminders;
-use self::subject::{Place, Subject};
-use self::tools::{Client, Context, Memory, Tools, Verdict, WhenEmpty};
+use self::state::{CatalogMode, ClientKind, Context, Outcome, WhenEmpty, WorkerState};
 use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
-use crate::config::settings::{Home, Settings, Zone};
-use crate::upstream::foreign::{Datacenters, Sites};
+use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::freshness::Freshness;
-use crate::upstream::{Leader, LookupMiss, UpstreamFacts};
+use crate::upstream::remote_dc::{Datacenters, RemoteStates};
+use crate::upstream::{LeaderSync, LookupMiss, UpstreamResults};
 use crate::wire::compress::NameParts;
-use crate::wire::edns::{Code, Edns, Text};
-use crate::wire::encode::{Conclusion, Rcode, rtype};
+use crate::wire::edns::{EdeCode, EdeText, Edns};
+use crate::wire::encode::{Rcode, ResponseHeader, rtype};
 use crate::wire::message::Message;
 use crate::wire::name::Name;
 use crate::wire::question::{
-    CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode,
+    CLASS_ANY, CLASS_IN, HEADER_BYTES, Packet, Query, QuestionBuffers, decode,
 };
 
 /// Time without leader contact after which answers are marked as stale.
@@ -53,7 +53,7 @@ const STALE_AFTER: Duration = Duration::from_secs(5);
 
 /// Maximum number of instances that a worker scans for one answer, at about 20 per microsecond.
 /// Longer scans go to the slow path, so that no name delays the others.
-const SCAN_MAX: usize = 512;
+const MAX_SCAN: usize = 512;
 
 /// The state shared by all responders of one agent. Clones are cheap.
 #[derive(Clone, Debug)]
@@ -69,43 +69,43 @@ pub struct Sources {
     /// Counts records omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,
     /// Rate-limits log lines about partial answers. `None` if the answers are not for clients.
-    pub reminders: Option<Arc<Reminders>>,
+    pub partial_log: Option<Arc<PartialAnswerLog>>,
 }
 
 /// Answers the queries of one worker or connection. It is cheap to create, and owns what it needs
 /// to answer without locking or allocating: cached slots, a random generator and scratch space.
 #[derive(Debug)]
 pub struct Responder {
-    newest: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
+    latest_settings: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
     settings: Arc<Settings>,
     freshness: Arc<Freshness>,
-    asked: QuestionBuffers,
-    last: handler::QuerySummary,
-    tools: Tools,
-    sites: Sites,
+    question: QuestionBuffers,
+    summary: handler::QuerySummary,
+    state: WorkerState,
+    remotes: RemoteStates,
 }
 
 impl Responder {
     /// Creates a responder with empty caches.
     pub fn new(sources: Sources) -> Self {
         let settings = sources.settings.load_full();
-        let sites = Sites::new(sources.datacenters.clone(), sources.unencodable.clone());
-        let mut tools = Tools::new(sources.catalog, sources.unencodable, sources.reminders);
-        tools.datacenters = sources.datacenters;
+        let remotes = RemoteStates::new(sources.datacenters.clone(), sources.unencodable.clone());
+        let mut state = WorkerState::new(sources.catalog, sources.unencodable, sources.partial_log);
+        state.datacenters = sources.datacenters;
         Self {
-            newest: arc_swap::Cache::new(sources.settings),
+            latest_settings: arc_swap::Cache::new(sources.settings),
             settings,
             freshness: sources.freshness,
-            asked: QuestionBuffers::default(),
-            last: handler::QuerySummary::default(),
-            tools,
-            sites,
+            question: QuestionBuffers::default(),
+            summary: handler::QuerySummary::default(),
+            state,
+            remotes,
         }
     }
 
     /// Returns the datacenter that answered the last query instead of this one.
     pub(super) fn failed_over(&self) -> Option<&Datacenter> {
-        self.tools.failed_over.as_ref()
+        self.state.failed_over.as_ref()
     }
 
     /// Answers one query. `results` is what the slow path has fetched. It is `None` on a worker,
@@ -114,55 +114,57 @@ impl Responder {
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: Option<&UpstreamFacts>,
+        results: Option<&UpstreamResults>,
     ) -> Reply {
-        if !Arc::ptr_eq(self.newest.load(), &self.settings) {
+        if !Arc::ptr_eq(self.latest_settings.load(), &self.settings) {
             // The caches hold TTLs from the old settings, so drop them.
-            self.settings = Arc::clone(self.newest.load());
-            self.tools.services.clear();
-            self.sites.clear();
+            self.settings = Arc::clone(self.latest_settings.load());
+            self.state.services.clear();
+            self.remotes.clear();
         }
-        self.sites.renew();
+        self.remotes.refresh();
         let settings = &*self.settings;
         let zone = settings.primary();
-        self.last = handler::QuerySummary::default();
+        self.summary = handler::QuerySummary::default();
         let query = buffer.get(..received.length).unwrap_or_default();
-        self.tools.begin(query, known);
-        let packet = decode(buffer, received.length, &mut self.asked);
-        let edns = self.asked.edns.as_ref();
-        let octets_max = received.answer_max(edns.map(|it| it.size), settings).into();
-        let bare = |buffer: &mut [u8], rcode| {
-            let mut message = Message::new(buffer, settings, zone, HEADER_OCTETS, octets_max, edns);
-            Reply::Send(message.finish(refusal(rcode), edns, &[]))
+        self.state.start_query(query, results);
+        let packet = decode(buffer, received.length, &mut self.question);
+        let edns = self.question.edns.as_ref();
+        let max_bytes = received
+            .max_answer_bytes(edns.map(|it| it.size), settings)
+            .into();
+        let header_only = |buffer: &mut [u8], rcode| {
+            let mut message = Message::new(buffer, settings, zone, HEADER_BYTES, max_bytes, edns);
+            Reply::Send(message.finish(error_header(rcode), edns, &[]))
         };
         match packet {
             Packet::Ignored => Reply::Drop,
-            Packet::Malformed => bare(buffer, Rcode::FormErr),
-            Packet::OtherOperation => bare(buffer, Rcode::NotImp),
-            Packet::Empty => bare(buffer, Rcode::Refused),
+            Packet::Malformed => header_only(buffer, Rcode::FormErr),
+            Packet::OtherOpcode => header_only(buffer, Rcode::NotImp),
+            Packet::Empty => header_only(buffer, Rcode::Refused),
             Packet::Query(query) => {
-                self.last.qtype = Some(query.qtype);
+                self.summary.qtype = Some(query.qtype);
                 let exchange = Exchange {
                     settings,
                     freshness: &self.freshness,
-                    name: &self.asked.name,
+                    name: &self.question.name,
                     edns,
                     query,
                     received,
-                    octets_max,
-                    known,
+                    max_bytes,
+                    results,
                 };
-                let reply = exchange.reply(&mut self.tools, &mut self.sites, buffer);
-                let reply = exchange.complete(&mut self.tools, buffer, reply);
-                self.last.stale = self.tools.stale;
-                self.last.partial = self.tools.is_partial;
-                self.last.failed_over = self.tools.failed_over.is_some();
+                let reply = exchange.reply(&mut self.state, &mut self.remotes, buffer);
+                let reply = exchange.check_misses(&mut self.state, buffer, reply);
+                self.summary.stale = self.state.stale;
+                self.summary.partial = self.state.is_partial;
+                self.summary.failed_over = self.state.failed_over.is_some();
                 if settings.has_recursors() && !exchange.may_recurse() {
-                    handover::deny_recursion(buffer, reply);
+                    dispatch::deny_recursion(buffer, reply);
                 }
-                match self.tools.open_alias {
+                match self.state.pending_alias {
                     None => reply,
-                    Some(target) => exchange.hand_over_alias(buffer, reply, target),
+                    Some(target) => exchange.dispatch_alias(buffer, reply, target),
                 }
             }
         }
@@ -174,26 +176,26 @@ impl Handler for Responder {
         self.respond(received, buffer, None)
     }
 
-    fn handle_knowing(
+    fn handle_with_upstream(
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: &UpstreamFacts,
+        results: &UpstreamResults,
     ) -> Reply {
-        self.respond(received, buffer, Some(known))
+        self.respond(received, buffer, Some(results))
     }
 
-    fn lacks(&mut self) -> Option<LookupMiss> {
-        self.tools.lack.take()
+    fn take_miss(&mut self) -> Option<LookupMiss> {
+        self.state.miss.take()
     }
 
-    fn asked(&self) -> handler::QuerySummary {
-        self.last
+    fn summary(&self) -> handler::QuerySummary {
+        self.summary
     }
 }
 
-fn refusal(rcode: Rcode) -> Conclusion {
-    Conclusion {
+fn error_header(rcode: Rcode) -> ResponseHeader {
+    ResponseHeader {
         rcode,
         authoritative: false,
         truncated: false,
@@ -209,263 +211,270 @@ struct Exchange<'a> {
     query: Query,
     received: &'a ReceivedQuery,
     /// Maximum size of the reply.
-    octets_max: usize,
+    max_bytes: usize,
     /// The upstream results on the slow path, or `None` on a worker.
-    known: Option<&'a UpstreamFacts>,
+    results: Option<&'a UpstreamResults>,
 }
 
 impl Exchange<'_> {
-    fn reply(&self, tools: &mut Tools, sites: &mut Sites, buffer: &mut [u8]) -> Reply {
+    fn reply(
+        &self,
+        state: &mut WorkerState,
+        remotes: &mut RemoteStates,
+        buffer: &mut [u8],
+    ) -> Reply {
         // RFC 6891 §6.1.3: "If a responder does not implement the VERSION level of the request,
         // then it MUST respond with RCODE=BADVERS."
         if self.edns.is_some_and(|edns| edns.version > 0) {
-            return self.refuse(buffer, Rcode::BadVers);
+            return self.reject(buffer, Rcode::BadVers);
         }
         if !matches!(self.query.class, CLASS_IN | CLASS_ANY) {
-            return self.refuse(buffer, Rcode::Refused);
+            return self.reject(buffer, Rcode::Refused);
         }
-        match self.settings.home(self.name) {
-            home if matches!(self.query.qtype, rtype::SOA | rtype::AXFR | rtype::IXFR)
-                && self.is_for_primary(tools, home) =>
+        match self.settings.match_zone(self.name) {
+            zone_match
+                if matches!(self.query.qtype, rtype::SOA | rtype::AXFR | rtype::IXFR)
+                    && self.is_for_primary(state, zone_match) =>
             {
                 Reply::Transfer
             }
             _ if matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) => {
-                self.refuse(buffer, Rcode::Refused)
+                self.reject(buffer, Rcode::Refused)
             }
-            Home::Outside => self.forward(buffer),
-            Home::Slow => Reply::Slow,
-            Home::Catalog(zone) => self.answer_catalog(tools, sites, buffer, zone),
-            Home::Reverse(zone) => self.answer_reverse(tools, buffer, zone),
+            ZoneMatch::External => self.forward(buffer),
+            ZoneMatch::Static => Reply::Slow,
+            ZoneMatch::Catalog(zone) => self.answer_catalog(state, remotes, buffer, zone),
+            ZoneMatch::Reverse(zone) => self.answer_reverse(state, buffer, zone),
         }
     }
 
     /// Returns `reply`, unless it was built while a name it depends on was missing from memory.
-    fn complete(&self, tools: &mut Tools, buffer: &mut [u8], reply: Reply) -> Reply {
-        let lacks_name = matches!(tools.lack, Some(LookupMiss::Name { .. }));
+    fn check_misses(&self, state: &mut WorkerState, buffer: &mut [u8], reply: Reply) -> Reply {
+        let is_name_missing = matches!(state.miss, Some(LookupMiss::Name { .. }));
         // Answers given before the catalog is loaded do not depend on it.
-        if !self.freshness.is_loaded() || !(lacks_name || tools.torn) {
+        if !self.freshness.is_loaded() || !(is_name_missing || state.lost_confirmed_name) {
             return reply;
         }
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
-        let query = buffer.iter_mut().zip(&tools.query);
-        query.for_each(|(place, octet)| *place = *octet);
-        let is_final = self.known.is_some_and(|known| known.alone) || !lacks_name;
+        let query = buffer.iter_mut().zip(&state.saved_query);
+        query.for_each(|(target, byte)| *target = *byte);
+        let is_final = self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
         if !is_final {
             return Reply::Slow;
         }
         // Whether the name exists is still unknown, so answer SERVFAIL, never NXDOMAIN.
-        (tools.lack, tools.stale) = (None, false);
+        (state.miss, state.stale) = (None, false);
         let mut message = self.message(buffer, self.settings.primary());
-        let verdict = Verdict::failed(Code::NotReady);
-        self.conclude(tools, &mut message, verdict, Duration::ZERO)
+        let outcome = Outcome::failed(EdeCode::NotReady);
+        self.finish(state, &mut message, outcome, Duration::ZERO)
     }
 
-    fn refuse(&self, buffer: &mut [u8], rcode: Rcode) -> Reply {
+    fn reject(&self, buffer: &mut [u8], rcode: Rcode) -> Reply {
         let mut message = self.message(buffer, self.settings.primary());
-        Reply::Send(message.finish(refusal(rcode), self.edns, &[]))
+        Reply::Send(message.finish(error_header(rcode), self.edns, &[]))
     }
 
     /// Answers a catalog name from the right datacenter.
     fn answer_catalog(
         &self,
-        tools: &mut Tools,
-        sites: &mut Sites,
+        state: &mut WorkerState,
+        remotes: &mut RemoteStates,
         buffer: &mut [u8],
         zone: &Zone,
     ) -> Reply {
-        let (subject, place) =
-            Subject::of(self.name, self.name.labels() - zone.labels, self.settings);
-        tools.when_empty = match (place, subject) {
-            (Place::Elsewhere, _) => {
-                return self.answer_elsewhere(tools, sites, buffer, zone, subject);
+        let (query_name, target) = QueryName::parse(
+            self.name,
+            self.name.label_count() - zone.label_count,
+            self.settings,
+        );
+        state.when_empty = match (target, query_name) {
+            (DatacenterMatch::Remote, _) => {
+                return self.answer_remote(state, remotes, buffer, zone, query_name);
             }
-            (_, Subject::Query { .. }) => {
-                return self.answer_query(tools, buffer, zone, subject, None);
+            (_, QueryName::PreparedQuery { .. }) => {
+                return self.answer_prepared(state, buffer, zone, query_name, None);
             }
-            (Place::Unnamed, _) => WhenEmpty::FailOver,
-            (Place::Here, _) => WhenEmpty::Deny,
+            (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
+            (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
-        match self.answer_here(tools, buffer, zone, subject) {
-            Reply::Slow => self.fail_over(tools, sites, buffer, zone, subject),
+        match self.answer_local(state, buffer, zone, query_name) {
+            Reply::Slow => self.fail_over(state, remotes, buffer, zone, query_name),
             reply => reply,
         }
     }
 
     /// Answers from the catalog in `state`.
-    fn answer_here(
+    fn answer_local(
         &self,
-        tools: &mut Tools,
+        state: &mut WorkerState,
         buffer: &mut [u8],
         zone: &Zone,
-        subject: Subject,
+        query_name: QueryName,
     ) -> Reply {
-        let zone_label = self.name.labels() - zone.labels;
+        let zone_label = self.name.label_count() - zone.label_count;
         // An `addr` name carries its own answer, so staleness does not affect it.
-        let is_static = matches!(subject, Subject::Address(_));
+        let is_static = matches!(query_name, QueryName::Address(_));
         let mut age = Duration::ZERO;
-        let verdict = match self.staleness(tools, is_static) {
+        let outcome = match self.staleness(state, is_static) {
             // The slow path waits for the initial state.
-            Staleness::NotReady if subject.needs_catalog() && self.known.is_none() => {
+            Staleness::NotReady if query_name.needs_catalog() && self.results.is_none() => {
                 return Reply::Slow;
             }
-            Staleness::NotReady if subject.needs_catalog() => Verdict::failed(Code::NotReady),
-            Staleness::AskLeader if !is_static => return Reply::Slow,
-            Staleness::Unusable(verdict) if !is_static => verdict,
+            Staleness::NotReady if query_name.needs_catalog() => Outcome::failed(EdeCode::NotReady),
+            Staleness::NeedsLeader if !is_static => return Reply::Slow,
+            Staleness::Unusable(outcome) if !is_static => outcome,
             staleness => {
                 if let (Staleness::Usable(found), false) = (staleness, is_static) {
                     age = found;
                 }
                 let mut message = self.message(buffer, zone);
                 message.reuse_question(self.name, zone_label);
-                return match self.answer_subject(tools, &mut message, subject) {
-                    Some(verdict) if matches!(subject, Subject::Query { .. }) => {
+                return match self.answer_name(state, &mut message, query_name) {
+                    Some(outcome) if matches!(query_name, QueryName::PreparedQuery { .. }) => {
                         // The result may depend on the client's subnet, so scope the answer to it.
                         let edns = self.edns.copied().map(Edns::scoped);
                         let edns = edns.as_ref();
-                        Exchange { edns, ..*self }.conclude(tools, &mut message, verdict, age)
+                        Exchange { edns, ..*self }.finish(state, &mut message, outcome, age)
                     }
-                    Some(verdict) => self.conclude(tools, &mut message, verdict, age),
+                    Some(outcome) => self.finish(state, &mut message, outcome, age),
                     None => Reply::Slow,
                 };
             }
         };
-        self.conclude(tools, &mut self.message(buffer, zone), verdict, age)
+        self.finish(state, &mut self.message(buffer, zone), outcome, age)
     }
 
-    fn answer_subject(
+    fn answer_name(
         &self,
-        tools: &mut Tools,
+        state: &mut WorkerState,
         message: &mut Message<'_>,
-        subject: Subject,
-    ) -> Option<Verdict> {
+        query_name: QueryName,
+    ) -> Option<Outcome> {
         let context = self.context();
-        let verdict = match subject {
-            Subject::Apex => zone::answer_apex(&context, tools, message),
-            Subject::NameServer => zone::answer_name_server(&context, tools, message),
-            Subject::Empty => zone::deny(message, Rcode::NoError, NameParts::Question),
-            Subject::Missing => zone::deny(message, Rcode::NxDomain, NameParts::Apex),
-            Subject::Address(ip) => zone::answer_address(&context, message, self.name, ip),
-            Subject::Node { labels } => node::answer(&context, tools, message, self.name, labels),
-            Subject::Service { labels, implied } => {
-                return service::answer(&context, tools, message, self.name, labels, implied);
+        let outcome = match query_name {
+            QueryName::Apex => zone::answer_apex(&context, state, message),
+            QueryName::NameServer => zone::answer_name_server(&context, state, message),
+            QueryName::EmptyNonTerminal => {
+                zone::write_negative(message, Rcode::NoError, NameParts::Question)
             }
-            Subject::Query { labels } => {
+            QueryName::Missing => zone::write_negative(message, Rcode::NxDomain, NameParts::Apex),
+            QueryName::Address(ip) => zone::answer_address(&context, message, self.name, ip),
+            QueryName::Node { labels } => node::answer(&context, state, message, self.name, labels),
+            QueryName::Service { labels, implied } => {
+                return service::answer(&context, state, message, self.name, labels, implied);
+            }
+            QueryName::PreparedQuery { labels } => {
                 let subnet = self.edns.and_then(|edns| edns.subnet?.address());
-                let question = QueryQuestion {
+                let question = PreparedQuestion {
                     name: self.name,
                     labels,
                     client: subnet.unwrap_or(self.received.source.ip()),
-                    known: self.known?,
+                    results: self.results?,
                 };
-                return prepared::answer(&context, tools, message, &question);
+                return prepared::answer(&context, state, message, &question);
             }
         };
-        Some(verdict)
+        Some(outcome)
     }
 
-    fn answer_reverse(&self, tools: &mut Tools, buffer: &mut [u8], zone: &Zone) -> Reply {
+    fn answer_reverse(&self, state: &mut WorkerState, buffer: &mut [u8], zone: &Zone) -> Reply {
         let may_recurse = self.may_recurse();
         if may_recurse && reverse::is_for_recursors(self.name, zone, self.query.qtype) {
             return Reply::Forward;
         }
-        let (verdict, age) = match self.staleness(tools, false) {
-            Staleness::NotReady if self.known.is_none() => return Reply::Slow,
-            Staleness::NotReady => (Some(Verdict::failed(Code::NotReady)), Duration::ZERO),
-            Staleness::AskLeader => return Reply::Slow,
-            Staleness::Unusable(verdict) => (Some(verdict), Duration::ZERO),
+        let (outcome, age) = match self.staleness(state, false) {
+            Staleness::NotReady if self.results.is_none() => return Reply::Slow,
+            Staleness::NotReady => (Some(Outcome::failed(EdeCode::NotReady)), Duration::ZERO),
+            Staleness::NeedsLeader => return Reply::Slow,
+            Staleness::Unusable(outcome) => (Some(outcome), Duration::ZERO),
             Staleness::Usable(age) => (None, age),
         };
         // Generated names go under the primary zone, since the query name is not in a catalog zone.
         let mut message = self.message(buffer, self.settings.primary());
-        let verdict = match verdict {
-            Some(verdict) => Some(verdict),
+        let outcome = match outcome {
+            Some(outcome) => Some(outcome),
             None => reverse::answer(
                 &self.context(),
-                tools,
+                state,
                 &mut message,
                 self.name,
                 zone,
                 may_recurse,
             ),
         };
-        match verdict {
-            Some(verdict) => self.conclude(tools, &mut message, verdict, age),
+        match outcome {
+            Some(outcome) => self.finish(state, &mut message, outcome, age),
             None => self.forward(buffer),
         }
     }
 
     fn context(&self) -> Context<'_> {
         let client = match (self.received.transport, self.edns) {
-            (Transport::Tcp, _) => Client::Tcp,
-            (Transport::Udp, None) => Client::Plain,
-            (Transport::Udp, Some(edns)) => Client::Edns(edns.size),
+            (Transport::Tcp, _) => ClientKind::Tcp,
+            (Transport::Udp, None) => ClientKind::Plain,
+            (Transport::Udp, Some(edns)) => ClientKind::Edns(edns.size),
         };
         Context {
             settings: self.settings,
             qtype: self.query.qtype,
             client,
             // A client that advertises a size, however small, expects as many records as fit.
-            answers_max: if client == Client::Plain {
+            max_answers: if client == ClientKind::Plain {
                 self.settings.udp_answer_limit
             } else {
                 usize::MAX
             },
-            scan_max: self.known.map_or(SCAN_MAX, |_| usize::MAX),
+            max_scan: self.results.map_or(MAX_SCAN, |_| usize::MAX),
         }
     }
 
     fn message<'b>(&'b self, buffer: &'b mut [u8], zone: &'b Zone) -> Message<'b> {
         let end = self.query.end;
-        let octets_max = self.octets_max;
-        Message::new(buffer, self.settings, zone, end, octets_max, self.edns)
+        let max_bytes = self.max_bytes;
+        Message::new(buffer, self.settings, zone, end, max_bytes, self.edns)
     }
 
     /// Writes the header and extended errors for `outcome`, and returns the finished reply.
-    fn conclude(
+    fn finish(
         &self,
-        tools: &mut Tools,
+        state: &mut WorkerState,
         message: &mut Message<'_>,
-        verdict: Verdict,
+        outcome: Outcome,
         age: Duration,
     ) -> Reply {
-        tools.stale |= age > STALE_AFTER;
-        let stale = tools.stale.then_some(match verdict.rcode {
-            Rcode::NxDomain => Code::StaleNxdomain,
-            _ => Code::StaleAnswer,
+        state.stale |= age > STALE_AFTER;
+        let stale = state.stale.then_some(match outcome.rcode {
+            Rcode::NxDomain => EdeCode::StaleNxdomain,
+            _ => EdeCode::StaleAnswer,
         });
-        let conclusion = Conclusion {
-            rcode: verdict.rcode,
+        let header = ResponseHeader {
+            rcode: outcome.rcode,
             authoritative: true,
-            truncated: verdict.truncated,
+            truncated: outcome.truncated,
         };
         let edns = self.edns;
-        let partial = tools.portion.map(|_| Code::Other);
-        let errors = [stale, verdict.error.or(partial)];
-        let octets = if edns.is_none() || errors == [None, None] {
-            message.finish(conclusion, edns, &[])
+        let partial = state.coverage.map(|_| EdeCode::Other);
+        let errors = [stale, outcome.error.or(partial)];
+        let length = if edns.is_none() || errors == [None, None] {
+            message.finish(header, edns, &[])
         } else {
-            let reasons = || match tools.portion {
-                Some(portion) => Text::new(format_args!("{portion}")),
-                None => Text::new(format_args!("{}", tools.reasons)),
+            let detail = || match state.coverage {
+                Some(coverage) => EdeText::new(format_args!("{coverage}")),
+                None => EdeText::new(format_args!("{}", state.exclusions)),
             };
-            let text = |code| (code == Code::Other).then(reasons);
-            message.finish(
-                conclusion,
-                edns,
-                &errors.map(|code| Some((code?, text(code?)))),
-            )
+            let text = |code| (code == EdeCode::Other).then(detail);
+            message.finish(header, edns, &errors.map(|code| Some((code?, text(code?)))))
         };
-        Reply::Send(octets)
+        Reply::Send(length)
     }
 
     /// Decides whether memory is fresh enough to answer from. On a client agent with stale data, it
     /// restricts `state` to the names that a server has confirmed for this query.
-    fn staleness(&self, tools: &mut Tools, is_static: bool) -> Staleness {
+    fn staleness(&self, state: &mut WorkerState, is_static: bool) -> Staleness {
         if !self.freshness.is_loaded() {
             return Staleness::NotReady;
         }
-        if self.freshness.leads() {
+        if self.freshness.is_leader() {
             return Staleness::Usable(Duration::ZERO);
         }
         let age = self.freshness.age();
@@ -473,19 +482,21 @@ impl Exchange<'_> {
         if is_static || (allowed && age <= self.settings.max_stale) {
             return Staleness::Usable(age);
         }
-        match self.known.map(|known| known.leader) {
-            None => Staleness::AskLeader,
-            Some(Leader::Followed) => Staleness::Usable(Duration::ZERO),
-            Some(Leader::NotAsked) if tools.memory == Memory::Whole => {
-                tools.lack = Some(LookupMiss::Freshness);
-                Staleness::AskLeader
+        match self.results.map(|results| results.leader) {
+            None => Staleness::NeedsLeader,
+            Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
+            Some(LeaderSync::NotAttempted) if state.catalog_mode == CatalogMode::Complete => {
+                state.miss = Some(LookupMiss::Freshness);
+                Staleness::NeedsLeader
             }
-            Some(Leader::NotAsked) => {
-                tools.memory = Memory::Outdated;
+            Some(LeaderSync::NotAttempted) => {
+                state.catalog_mode = CatalogMode::Outdated;
                 Staleness::Usable(Duration::ZERO)
             }
-            Some(Leader::Lost) if allowed => Staleness::Usable(age),
-            Some(Leader::Lost) => Staleness::Unusable(Verdict::failed(Code::NoReachableAuthority)),
+            Some(LeaderSync::Unreachable) if allowed => Staleness::Usable(age),
+            Some(LeaderSync::Unreachable) => {
+                Staleness::Unusable(Outcome::failed(EdeCode::NoReachableAuthority))
+            }
         }
     }
 }
@@ -497,7 +508,7 @@ enum Staleness {
     /// Memory is usable, and has this age.
     Usable(Duration),
     /// The slow path must catch up with the leader first.
-    AskLeader,
+    NeedsLeader,
     /// Memory is too stale, and the query fails with this outcome.
-    Unusable(Verdict),
+    Unusable(Outcome),
 }

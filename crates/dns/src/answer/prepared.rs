@@ -10,22 +10,22 @@ use herald_store::catalog::index::ServiceView;
 
 use super::instances::lookup::ServiceMatch;
 use super::records::{service, zone};
-use super::tools::{Context, Memory, Tools, Verdict};
-use crate::config::settings::{Settings, TTL_SECONDS_MAX};
-use crate::upstream::{LookupMiss, QueryCall, UpstreamFacts};
+use super::state::{CatalogMode, Context, Outcome, WorkerState};
+use crate::config::settings::{MAX_TTL_SECONDS, Settings};
+use crate::upstream::{LookupMiss, PreparedQueryCall, UpstreamResults};
 use crate::wire::compress::NameParts;
 use crate::wire::encode::Rcode;
 use crate::wire::message::Message;
 use crate::wire::name::{DottedName, Name};
 
 /// A question for a prepared query.
-pub(crate) struct QueryQuestion<'a> {
+pub(crate) struct PreparedQuestion<'a> {
     pub(crate) name: &'a Name,
     /// Number of labels before the keyword.
     pub(crate) labels: usize,
     /// The address that `_ip` stands for.
     pub(crate) client: IpAddr,
-    pub(crate) known: &'a UpstreamFacts,
+    pub(crate) results: &'a UpstreamResults,
 }
 
 /// Answers a prepared query name. Returns `None`, having written nothing, until the upstream has
@@ -34,22 +34,22 @@ pub(crate) struct QueryQuestion<'a> {
 #[inline(never)]
 pub(crate) fn answer(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     message: &mut Message<'_>,
-    question: &QueryQuestion<'_>,
-) -> Option<Verdict> {
-    let QueryQuestion {
+    question: &PreparedQuestion<'_>,
+) -> Option<Outcome> {
+    let PreparedQuestion {
         name,
         labels,
         client,
-        known,
+        results,
     } = *question;
-    if !known.has_run_query
-        && let Some(name) = query_name(name, labels)
+    if !results.has_run_query
+        && let Some(name) = prepared_query_name(name, labels)
     {
-        let fresh = tools.memory == Memory::Outdated
-            || (context.settings.is_foreign && !context.settings.allow_stale);
-        tools.lack = Some(LookupMiss::Query(Box::new(QueryCall::new(
+        let fresh = state.catalog_mode == CatalogMode::Outdated
+            || (context.settings.is_remote && !context.settings.allow_stale);
+        state.miss = Some(LookupMiss::PreparedQuery(Box::new(PreparedQueryCall::new(
             name,
             client,
             context.settings,
@@ -57,7 +57,7 @@ pub(crate) fn answer(
         ))));
         return None;
     }
-    let selected = known.query.as_ref().filter(|it| !it.views.is_empty());
+    let selected = results.query.as_ref().filter(|it| !it.views.is_empty());
     let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
         // `_tcp.query` is the parent of names that may exist (RFC 8020).
         let is_parent = labels == 1 && name.label(0).starts_with(b"_");
@@ -66,10 +66,10 @@ pub(crate) fn answer(
         } else {
             Rcode::NxDomain
         };
-        return Some(zone::deny(
+        return Some(zone::write_negative(
             message,
             rcode,
-            NameParts::end_of_question(name, labels),
+            NameParts::question_suffix(name, labels),
         ));
     };
     // A view sorts its instances by address, so the query's order is a list of positions.
@@ -82,13 +82,15 @@ pub(crate) fn answer(
         .filter_map(|it| positions.get(&Arc::as_ptr(it)).copied());
     let order: Vec<_> = order.collect();
     let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
-    let truncated = service::put_found(context, tools, message, &found, false);
-    Some(zone::conclude(context, message, name, labels, truncated))
+    let truncated = service::write_records(context, state, message, &found, false);
+    Some(zone::finish_answer(
+        context, message, name, labels, truncated,
+    ))
 }
 
 /// Extracts a prepared query's name: the labels joined with dots, or the `name` of
 /// `_name._protocol` (RFC 2782).
-pub(crate) fn query_name(name: &Name, labels: usize) -> Option<String> {
+pub(crate) fn prepared_query_name(name: &Name, labels: usize) -> Option<String> {
     let mut dotted = DottedName::default();
     let joined = str::from_utf8(dotted.join(name.wire(0, labels))?).ok()?;
     let rfc2782 = joined
@@ -101,8 +103,8 @@ pub(crate) fn query_name(name: &Name, labels: usize) -> Option<String> {
 /// Returns the TTL of a prepared query's records in seconds: its own, or else that of its service.
 pub(crate) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
     match (selected.ttl, &selected.service) {
-        (Some(ttl), _) => ttl.as_secs().min(TTL_SECONDS_MAX).try_into().unwrap_or(0),
-        (None, Some(service)) => settings.service_ttls.of(&service.folded()),
+        (Some(ttl), _) => ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0),
+        (None, Some(service)) => settings.service_ttls.get(&service.folded()),
         (None, None) => 0,
     }
 }

@@ -37,7 +37,7 @@ impl ServiceTtls {
     }
 
     /// Returns the TTL of the service with this lowercased name.
-    pub(crate) fn of(&self, folded: &[u8]) -> u32 {
+    pub(crate) fn get(&self, folded: &[u8]) -> u32 {
         self.entry(folded).map_or(0, |entry| entry.ttl)
     }
 

@@ -16,106 +16,111 @@ use super::super::answer::{Responder, Sources};
 use super::super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::{ClientAnswer, Question, Records};
 use crate::config::settings::Settings;
-use crate::server::desk::Desks;
-use crate::server::slow::Help;
-use crate::server::udp::batch::OCTETS_MAX;
-use crate::upstream::UpstreamFacts;
+use crate::server::handler_pool::HandlerPool;
+use crate::server::slow_path::SlowPathSources;
+use crate::server::udp::batch::MAX_MESSAGE_BYTES;
+use crate::upstream::UpstreamResults;
 use crate::wire::encode::rtype;
 use crate::wire::question::CLASS_IN;
 
 /// The EDNS size that most clients advertise.
-const EDNS_OCTETS: u16 = 1232;
+const EDNS_BYTES: u16 = 1232;
 /// The source address of the simulated queries, which determines the UDP size limit.
-pub(super) const ASKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+pub(super) const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// Maximum wait for the upstream.
-pub(super) const ASK: Duration = Duration::from_secs(1);
+pub(super) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Index of the client whose records are shown.
-const SHOWN: usize = 1;
+const SHOWN_CLIENT: usize = 1;
 
 /// A kind of client.
-struct Client {
+struct ClientProfile {
     name: &'static str,
     transport: Transport,
     /// The EDNS size that it advertises.
     edns: Option<u16>,
 }
 
-const CLIENTS: [Client; 3] = [
-    Client {
+const CLIENTS: [ClientProfile; 3] = [
+    ClientProfile {
         name: "UDP without EDNS",
         transport: Transport::Udp,
         edns: None,
     },
-    Client {
+    ClientProfile {
         name: "UDP with EDNS 1232",
         transport: Transport::Udp,
-        edns: Some(EDNS_OCTETS),
+        edns: Some(EDNS_BYTES),
     },
-    Client {
+    ClientProfile {
         name: "TCP",
         transport: Transport::Tcp,
-        edns: Some(EDNS_OCTETS),
+        edns: Some(EDNS_BYTES),
     },
 ];
 
 /// Queries as each kind of client. Also returns the datacenter that answered instead of this one,
 /// if any.
-pub(super) async fn ask_all(
+pub(super) async fn query_all(
     sources: &Sources,
-    help: &Help,
+    slow_sources: &SlowPathSources,
     question: &Question,
 ) -> (Vec<Vec<u8>>, Option<Datacenter>) {
     let mut responder = Responder::new(sources.clone());
     // Alias targets use other responders, so that this one reports on the queried name itself.
     let sources = sources.clone();
-    let targets = Desks::new(Arc::new(move || Responder::new(sources.clone())));
+    let targets = HandlerPool::new(Arc::new(move || Responder::new(sources.clone())));
     let mut replies = Vec::with_capacity(CLIENTS.len());
     for client in &CLIENTS {
-        replies.push(ask(&mut responder, &targets, help, question, client).await);
+        replies.push(query_as(&mut responder, &targets, slow_sources, question, client).await);
     }
     (replies, responder.failed_over().cloned())
 }
 
 /// Answers as a worker and the slow path would. Returns an empty message where they would send
 /// SERVFAIL.
-async fn ask(
+async fn query_as(
     responder: &mut Responder,
-    targets: &Desks<Responder>,
-    help: &Help,
+    targets: &HandlerPool<Responder>,
+    slow_sources: &SlowPathSources,
     question: &Question,
-    client: &Client,
+    client: &ClientProfile,
 ) -> Vec<u8> {
-    let query = query(question, client.edns);
+    let query = encode_query(question, client.edns);
     let received = ReceivedQuery {
         length: query.len(),
         transport: client.transport,
-        source: ASKER,
+        source: CLIENT_ADDRESS,
     };
     let mut buffer = query.clone();
-    buffer.resize(OCTETS_MAX, 0);
-    let settings = help.settings.load_full();
+    buffer.resize(MAX_MESSAGE_BYTES, 0);
+    let settings = slow_sources.settings.load_full();
     let (step, message) = match responder.handle(&received, &mut buffer) {
         Reply::Slow => {
-            if let Some(next) = help.zones.answer(&query, &received, &settings) {
+            if let Some(next) = slow_sources.zones.answer(&query, &received, &settings) {
                 next
             } else {
-                let attempt =
-                    |known: &UpstreamFacts| responder.attempt(&received, &mut buffer, known);
-                let settled = help
-                    .behind
-                    .settle(&help.datacenters, clock::now() + ASK, attempt);
-                settled.await.unwrap_or((Reply::Drop, Vec::new()))
+                let attempt = |results: &UpstreamResults| {
+                    responder.try_answer(&received, &mut buffer, results)
+                };
+                let resolved = slow_sources.upstream.resolve(
+                    &slow_sources.datacenters,
+                    clock::now() + UPSTREAM_TIMEOUT,
+                    attempt,
+                );
+                resolved.await.unwrap_or((Reply::Drop, Vec::new()))
             }
         }
         step => (step, step.message(&received, &buffer).to_vec()),
     };
     match step {
         Reply::Forward | Reply::Alias { .. } => {
-            let answer = help.complete(targets, step, &message, &received).await;
+            let answer = slow_sources
+                .complete(targets, step, &message, &received)
+                .await;
             answer.unwrap_or_default()
         }
         // Show only the SOA record, because an explanation must not leak the zone.
-        Reply::Transfer if question.qtype() == rtype::SOA => help
+        Reply::Transfer if question.qtype() == rtype::SOA => slow_sources
             .transfer(&message, &received)
             .await
             .recv()
@@ -127,16 +132,16 @@ async fn ask(
 }
 
 /// Encodes a query as a stub resolver would, with RD set.
-fn query(question: &Question, edns: Option<u16>) -> Vec<u8> {
+fn encode_query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     let additional = u8::from(edns.is_some());
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, additional];
     query.extend_from_slice(&question.wire);
     query.extend(question.qtype().to_be_bytes());
     query.extend(CLASS_IN.to_be_bytes());
-    if let Some(octets) = edns {
+    if let Some(size) = edns {
         // Root, type 41, the size, no flags and no options (RFC 6891 §6.1.2).
         query.extend([0, 0, 41]);
-        query.extend(octets.to_be_bytes());
+        query.extend(size.to_be_bytes());
         query.extend([0; 6]);
     }
     query
@@ -171,10 +176,10 @@ pub(super) fn describe(
             octets: reply.len(),
             truncated: message.metadata.truncation,
             errors: errors.map(|(code, text)| error_text(code, &text)).collect(),
-            limit: limit(client, settings, qtype, message, possible),
+            limit: describe_limit(client, settings, qtype, message, possible),
         }
     });
-    let shown = messages.get(SHOWN).and_then(Option::as_ref);
+    let shown = messages.get(SHOWN_CLIENT).and_then(Option::as_ref);
     (answers.collect(), shown.map(records).unwrap_or_default())
 }
 
@@ -186,8 +191,8 @@ fn error_text(code: u16, text: &str) -> String {
 }
 
 /// Describes the limit that caused answer records to be omitted, if any.
-fn limit(
-    client: &Client,
+fn describe_limit(
+    client: &ClientProfile,
     settings: &Settings,
     qtype: u16,
     message: &Message,
@@ -204,18 +209,21 @@ fn limit(
     } else if is_plain && written == settings.udp_answer_limit {
         format!("dns_config.udp_answer_limit is {written}")
     } else {
-        let octets = match (client.transport, client.edns) {
+        let size = match (client.transport, client.edns) {
             (Transport::Tcp, _) => usize::from(u16::MAX),
-            (Transport::Udp, accepted) => settings.datagram_max(ASKER.ip(), accepted).into(),
+            (Transport::Udp, accepted) => settings
+                .max_datagram_bytes(CLIENT_ADDRESS.ip(), accepted)
+                .into(),
         };
-        format!("the message may have {octets} octets")
+        format!("the message may have {size} octets")
     };
-    let left_out = possible - written;
-    Some(format!("{left_out} of {possible}: {reason}"))
+    let omitted = possible - written;
+    Some(format!("{omitted} of {possible}: {reason}"))
 }
 
 fn records(message: &Message) -> Records {
-    let lines = |records: &[hickory_proto::rr::Record]| records.iter().map(dig::line).collect();
+    let lines =
+        |records: &[hickory_proto::rr::Record]| records.iter().map(dig::format_record).collect();
     Records {
         answer: lines(&message.answers),
         authority: lines(&message.authorities),

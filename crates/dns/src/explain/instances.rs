@@ -13,22 +13,22 @@ use herald_store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
 use herald_types::{NODE_MAINTENANCE, ServiceName, Status};
 
 use super::rule::NamedService;
-use super::{CheckReport, INSTANCES_MAX, InstanceReport, Instances, cut, dotted};
+use super::{CheckReport, InstanceReport, Instances, MAX_INSTANCES, dotted, truncate};
 use crate::config::settings::Settings;
 use crate::wire::encode::rtype;
 
 /// Maximum number of checks listed for one instance.
-const CHECKS_MAX: usize = 8;
+const MAX_CHECKS: usize = 8;
 
 /// The reason shown for a node that is marked unreachable.
-const UNREACHED: &str = "the servers cannot reach the agent of its node";
+const UNREACHABLE_REASON: &str = "the servers cannot reach the agent of its node";
 
 /// A question about the instances of a service.
 pub(super) struct ServiceQuestion<'a> {
-    pub(super) denoted: &'a NamedService,
+    pub(super) service: &'a NamedService,
     pub(super) settings: &'a Settings,
     pub(super) qtype: u16,
-    pub(super) type_text: String,
+    pub(super) type_name: String,
 }
 
 /// Returns the number of records in an answer that no limit cuts.
@@ -42,8 +42,8 @@ pub(super) fn record_count(instances: &Instances) -> usize {
 
 /// Reports on all instances of the service, or returns `None` if it does not exist. Memory use is
 /// limited to the listed instances and one entry per distinct record.
-pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Instances> {
-    let name: ServiceName = asked.denoted.name.parse().ok()?;
+pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<Instances> {
+    let name: ServiceName = question.service.name.parse().ok()?;
     let service = state.service(&name)?;
     let candidates = || {
         let instances = service.instances();
@@ -52,32 +52,36 @@ pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Ins
             Some(Candidate { node, instance })
         })
     };
-    let eligible = || candidates().filter_map(|it| asked.consider(it.node, it.instance).ok());
+    let eligible =
+        || candidates().filter_map(|it| question.eligible_view(it.node, it.instance).ok());
     let has_addresses = eligible().any(|view| view.family() != Family::Host);
     // An instance on an unreachable node is included only if there is no other.
-    let has_trusted = eligible().any(|it| !it.doubted && asked.record(&it, has_addresses).is_ok());
+    let has_reachable =
+        eligible().any(|it| !it.unreachable && question.record(&it, has_addresses).is_ok());
     let mut drawn: HashMap<Record, Candidate<'_>> = HashMap::new();
     let mut instances = Instances {
-        aliases: asked.qtype != rtype::SRV && !has_addresses,
+        aliases: question.qtype != rtype::SRV && !has_addresses,
         ..Instances::default()
     };
     for candidate in candidates() {
-        let view = asked.consider(candidate.node, candidate.instance);
+        let view = question.eligible_view(candidate.node, candidate.instance);
         let result = view.and_then(|view| {
-            if view.doubted && has_trusted {
-                return Err(format!("doubted: {UNREACHED}, others are answered"));
+            if view.unreachable && has_reachable {
+                return Err(format!(
+                    "doubted: {UNREACHABLE_REASON}, others are answered"
+                ));
             }
-            let record = asked.record(&view, has_addresses)?;
+            let record = question.record(&view, has_addresses)?;
             if let Some(first) = drawn.get(&record) {
                 return Err(format!("same record as {first}: {record}"));
             }
-            let text = candidate.praise(&view, &record);
+            let text = candidate.describe_included(&view, &record);
             drawn.insert(record, candidate);
             Ok(text)
         });
         instances.registered += 1;
         instances.included += usize::from(result.is_ok());
-        if instances.shown.len() < INSTANCES_MAX {
+        if instances.shown.len() < MAX_INSTANCES {
             instances.shown.push(candidate.report(result));
         }
     }
@@ -94,17 +98,19 @@ struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// Describes the record of an included instance, with any warnings and unreachable mark.
-    fn praise(self, view: &InstanceView, record: &Record) -> String {
+    fn describe_included(self, view: &InstanceView, record: &Record) -> String {
         let mut parts = vec![match record {
             Record::Service { .. } => format!("{record} weight {}", view.weight),
             Record::Address(_) | Record::Alias(_) => record.to_string(),
         }];
         if view.warning {
-            let warnings = complaints(self.node, self.instance, Status::Warning);
+            let warnings = describe_checks(self.node, self.instance, Status::Warning);
             parts.push(format!("warning: {warnings}"));
         }
-        if view.doubted {
-            parts.push(format!("doubted: {UNREACHED}, but there is no other"));
+        if view.unreachable {
+            parts.push(format!(
+                "doubted: {UNREACHABLE_REASON}, but there is no other"
+            ));
         }
         parts.join(", ")
     }
@@ -116,19 +122,22 @@ impl Candidate<'_> {
         } else {
             &service.address
         };
-        let check = self.node.fault_of(self.instance).map(|entry| CheckReport {
-            id: entry.check.id.to_string(),
-            output: cut(entry.check.reason().to_owned()),
-            since: Utc::of(entry.since).map(|time| time.to_string()),
-        });
+        let check = self
+            .node
+            .worst_check_of(self.instance)
+            .map(|entry| CheckReport {
+                id: entry.check.id.to_string(),
+                output: truncate(entry.check.reason().to_owned()),
+                since: Utc::from_timestamp(entry.since).map(|time| time.to_string()),
+            });
         InstanceReport {
             check,
             node: self.node.node.name.to_string(),
             id: service.id.to_string(),
-            address: cut(address.to_string()),
+            address: truncate(address.to_string()),
             port: service.port,
             included: result.is_ok(),
-            reason: cut(result.unwrap_or_else(|reason| reason)),
+            reason: truncate(result.unwrap_or_else(|reason| reason)),
         }
     }
 }
@@ -153,9 +162,13 @@ enum Record {
 impl ServiceQuestion<'_> {
     /// Returns the view of an instance if it matches the name and is eligible, or else the reason
     /// why not.
-    fn consider(&self, node: &NodeEntry, instance: &Instance) -> Result<Arc<InstanceView>, String> {
-        let lacks = |tag: &&String| !instance.service.has_tag(tag);
-        if let Some(missing) = self.denoted.tags.iter().find(lacks) {
+    fn eligible_view(
+        &self,
+        node: &NodeEntry,
+        instance: &Instance,
+    ) -> Result<Arc<InstanceView>, String> {
+        let is_missing = |tag: &&String| !instance.service.has_tag(tag);
+        if let Some(missing) = self.service.tags.iter().find(is_missing) {
             let tags = instance.service.tags.join(", ");
             return Err(match tags.as_str() {
                 "" => format!("tag: no {missing}, it has no tags"),
@@ -163,14 +176,19 @@ impl ServiceQuestion<'_> {
             });
         }
         let view = eligibility(node, instance).map_err(|exclusion| match exclusion {
-            Exclusion::Maintenance => maintenance(node, instance),
+            Exclusion::Maintenance => describe_maintenance(node, instance),
             Exclusion::Critical => {
-                format!("critical: {}", complaints(node, instance, Status::Critical))
+                format!(
+                    "critical: {}",
+                    describe_checks(node, instance, Status::Critical)
+                )
             }
-            Exclusion::Unencodable => format!("not encodable: {}", unencodable(node, instance)),
+            Exclusion::Unencodable => {
+                format!("not encodable: {}", describe_unencodable(node, instance))
+            }
         })?;
         if view.warning && self.settings.only_passing {
-            let warnings = complaints(node, instance, Status::Warning);
+            let warnings = describe_checks(node, instance, Status::Warning);
             return Err(format!("only_passing: warning: {warnings}"));
         }
         Ok(view)
@@ -179,13 +197,13 @@ impl ServiceQuestion<'_> {
     /// Returns the record that an eligible instance produces for the query type, or the reason why
     /// it has none.
     fn record(&self, view: &InstanceView, has_addresses: bool) -> Result<Record, String> {
-        let asked = &self.type_text;
+        let question = &self.type_name;
         if self.qtype == rtype::SRV {
             return Ok(service_record(view));
         }
-        if self.denoted.implied {
+        if self.service.implied {
             return Err(format!(
-                "only SRV records have this name, {asked} was asked"
+                "only SRV records have this name, {question} was asked"
             ));
         }
         let ip = match self.qtype {
@@ -209,7 +227,7 @@ impl ServiceQuestion<'_> {
             (_, None, Some(_)) if self.qtype == rtype::A => {
                 Err("address is IPv6 but A was asked".to_owned())
             }
-            _ => Err(format!("instances have no {asked} records")),
+            _ => Err(format!("instances have no {question} records")),
         }
     }
 }
@@ -228,7 +246,7 @@ fn service_record(view: &InstanceView) -> Record {
 }
 
 /// Lists the checks that have this status, node checks first.
-fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
+fn describe_checks(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     let bad = |entry: &&Arc<CheckEntry>| entry.check.status == status;
     let text = |what: &str, entry: &CheckEntry| {
         let (id, index) = (&entry.check.id, entry.modify_index);
@@ -239,7 +257,7 @@ fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     let mut all = of_node
         .map(|entry| text("node ", entry))
         .chain(own.map(|entry| text("", entry)));
-    let mut named: Vec<String> = all.by_ref().take(CHECKS_MAX).collect();
+    let mut named: Vec<String> = all.by_ref().take(MAX_CHECKS).collect();
     match all.count() {
         0 => {}
         more => named.push(format!("and {more} more")),
@@ -248,7 +266,7 @@ fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
 }
 
 /// Describes whether the node or the instance is in maintenance, and why.
-fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
+fn describe_maintenance(node: &NodeEntry, instance: &Instance) -> String {
     let checks = node.node_checks().chain(&instance.checks);
     let mut entries = checks
         .map(|entry| &entry.check)
@@ -264,7 +282,7 @@ fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
     }
 }
 
-fn unencodable(node: &NodeEntry, instance: &Instance) -> String {
+fn describe_unencodable(node: &NodeEntry, instance: &Instance) -> String {
     let own = &instance.service.address;
     let of_node = &node.node.address;
     match (own.host(), of_node.host()) {

@@ -10,8 +10,8 @@
 //! failure.
 
 mod answers;
-mod elsewhere;
 mod instances;
+mod remote;
 mod rule;
 
 use std::str::FromStr;
@@ -21,34 +21,34 @@ use itertools::Itertools;
 use prometheus_client::metrics::counter::Counter;
 
 use super::answer::Sources;
-use crate::answer::tools::{Client, Context, Tools};
+use crate::answer::state::{ClientKind, Context, WorkerState};
 use crate::config::settings::Settings;
-use crate::server::slow::Help;
-use crate::wire::name::{DomainError, NAME_OCTETS_MAX, Name, labels, wire_from_text};
+use crate::server::slow_path::SlowPathSources;
+use crate::wire::name::{DomainError, MAX_NAME_BYTES, Name, labels, wire_from_text};
 
 pub use herald_client::explanation::{
     CheckReport, ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
 };
 
 /// Maximum number of instances that are listed individually.
-pub const INSTANCES_MAX: usize = 1_000;
+pub const MAX_INSTANCES: usize = 1_000;
 
 /// Maximum length of a string about one instance, in characters.
-const CHARACTERS_MAX: usize = 512;
+const MAX_CHARACTERS: usize = 512;
 
 /// The note that explains SERVFAIL before the catalog is loaded.
 const NOT_LOADED: &str = "the catalog is not loaded yet: queries that need it fail (not ready) \
                           until a server has been reached";
 
 /// The note that explains where a client agent's answers come from.
-const PARTIAL: &str = "this client agent caches the names that have been queried, under \
+const PARTIAL_CATALOG_NOTE: &str = "this client agent caches the names that have been queried, under \
                        an index of its own; it asks a server for others";
 
 /// Explains answers. Clones are cheap and see configuration reloads.
 #[derive(Clone)]
 pub struct Explainer {
     sources: Sources,
-    help: Help,
+    slow_sources: SlowPathSources,
 }
 
 /// A question to be explained.
@@ -91,15 +91,15 @@ impl Question {
         if name.is_empty() {
             return Err(QuestionError::Empty);
         }
-        let wire = wire_from_text(name, NAME_OCTETS_MAX)?;
-        let record_type = read_type(record_type)
+        let wire = wire_from_text(name, MAX_NAME_BYTES)?;
+        let record_type = parse_type(record_type)
             .ok_or_else(|| QuestionError::Type(record_type.chars().take(64).collect()))?;
         Ok(Self { wire, record_type })
     }
 
     fn name(&self) -> Name {
         let mut name = Name::default();
-        name.read(&self.wire)
+        name.parse(&self.wire)
             .expect("`parse` only produces valid names");
         name
     }
@@ -109,13 +109,13 @@ impl Question {
     }
 
     /// Returns the name in dotted form.
-    fn text(&self) -> String {
+    fn dotted_name(&self) -> String {
         dotted(&self.wire) + "."
     }
 }
 
 /// Parses a type mnemonic in any case, or the generic form `TYPE65` (RFC 3597 §5).
-fn read_type(text: &str) -> Option<RecordType> {
+fn parse_type(text: &str) -> Option<RecordType> {
     let upper = text.to_ascii_uppercase();
     match upper.strip_prefix("TYPE") {
         Some(number) => number.parse::<u16>().ok().map(RecordType::from),
@@ -125,9 +125,12 @@ fn read_type(text: &str) -> Option<RecordType> {
 
 impl Explainer {
     /// Creates an explainer for the answers that come from these sources.
-    pub fn new(sources: Sources, help: impl Into<Help>) -> Self {
-        let help = help.into();
-        Self { sources, help }
+    pub fn new(sources: Sources, slow_sources: impl Into<SlowPathSources>) -> Self {
+        let slow_sources = slow_sources.into();
+        Self {
+            sources,
+            slow_sources,
+        }
     }
 
     /// Explains the current answer to `question`. The cost grows with the size of the service, so
@@ -136,44 +139,47 @@ impl Explainer {
         // An explanation is not a query, so it is neither counted nor logged.
         let sources = Sources {
             unencodable: Counter::default(),
-            reminders: None,
+            partial_log: None,
             ..self.sources.clone()
         };
         // Run the queries first, so that whatever they fetch from the servers is in memory
         // afterwards.
-        let (replies, failed_over) = answers::ask_all(&sources, &self.help, question).await;
+        let (replies, failed_over) =
+            answers::query_all(&sources, &self.slow_sources, question).await;
         let name = question.name();
-        let failover = elsewhere::failover(&sources, &name, failed_over.as_ref());
-        let sources = elsewhere::sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
+        let failover = remote::failover_note(&sources, &name, failed_over.as_ref());
+        let sources =
+            remote::remote_sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
         let settings = sources.settings.load_full();
         let context = Context {
             settings: &settings,
             qtype: question.qtype(),
-            client: Client::Tcp,
-            answers_max: usize::MAX,
-            scan_max: usize::MAX,
+            client: ClientKind::Tcp,
+            max_answers: usize::MAX,
+            max_scan: usize::MAX,
         };
-        let mut tools = Tools::new(sources.catalog.clone(), sources.unencodable.clone(), None);
-        tools.datacenters = sources.datacenters.clone();
+        let mut worker_state =
+            WorkerState::new(sources.catalog.clone(), sources.unencodable.clone(), None);
+        worker_state.datacenters = sources.datacenters.clone();
         let state = sources.catalog.state();
         let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
-        let mut rule = rule::find(&context, &mut tools, loaded, &name);
-        rule::run_query(&mut rule, &settings, &self.help.behind).await;
-        let instances = rule.service.as_ref().and_then(|denoted| {
-            let asked = instances::ServiceQuestion {
-                denoted,
+        let mut rule = rule::find(&context, &mut worker_state, loaded, &name);
+        rule::run_prepared_query(&mut rule, &settings, &self.slow_sources.upstream).await;
+        let instances = rule.service.as_ref().and_then(|named| {
+            let service_question = instances::ServiceQuestion {
+                service: named,
                 settings: &settings,
                 qtype: question.qtype(),
-                type_text: question.record_type.to_string(),
+                type_name: question.record_type.to_string(),
             };
-            instances::report(&state.catalog, &asked)
+            instances::report(&state.catalog, &service_question)
         });
         let possible = instances.as_ref().map(instances::record_count);
         let (answers, records) = answers::describe(&replies, &settings, question.qtype(), possible);
         // RFC 2308 §5: the SOA record determines how long a negative answer may be cached.
-        let is_denied = records.answer.is_empty() && !records.authority.is_empty();
+        let is_negative = records.answer.is_empty() && !records.authority.is_empty();
         let ttl = match rule.ttl {
-            Some(_) if is_denied => Some(negative_ttl(&settings)),
+            Some(_) if is_negative => Some(negative_ttl(&settings)),
             ttl => ttl,
         };
         let mut notes = rule.notes;
@@ -181,22 +187,22 @@ impl Explainer {
         if sources.unencodable.get() > 0 {
             notes.push("records that cannot be encoded were omitted".to_owned());
         }
-        notes.extend(staleness(&sources, &settings));
-        if settings.is_foreign {
+        notes.extend(staleness_note(&sources, &settings));
+        if settings.is_remote {
             notes.push(format!(
                 "all of this was reported by the servers of {}",
                 settings.datacenter
             ));
-        } else if !sources.catalog.is_whole() {
-            notes.push(PARTIAL.to_owned());
+        } else if !sources.catalog.is_complete() {
+            notes.push(PARTIAL_CATALOG_NOTE.to_owned());
         }
         Explanation {
-            name: question.text(),
+            name: question.dotted_name(),
             record_type: question.record_type.to_string(),
-            rule: rule.word.to_owned(),
+            rule: rule.keyword.to_owned(),
             meaning: rule.meaning,
-            service: rule.service.as_ref().map(|denoted| denoted.name.clone()),
-            tags: rule.service.map_or_else(Vec::new, |denoted| denoted.tags),
+            service: rule.service.as_ref().map(|named| named.name.clone()),
+            tags: rule.service.map_or_else(Vec::new, |named| named.tags),
             node: rule.node,
             index: state.applied().0,
             ttl,
@@ -208,12 +214,12 @@ impl Explainer {
     }
 }
 
-fn staleness(sources: &Sources, settings: &Settings) -> Option<String> {
+fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
     let freshness = &sources.freshness;
     if !freshness.is_loaded() {
         return Some(NOT_LOADED.to_owned());
     }
-    if freshness.leads() {
+    if freshness.is_leader() {
         return None;
     }
     let age = freshness.age();
@@ -227,9 +233,9 @@ fn staleness(sources: &Sources, settings: &Settings) -> Option<String> {
     })
 }
 
-/// Truncates `text` to [`CHARACTERS_MAX`] characters, since registered values can have any length.
-fn cut(mut text: String) -> String {
-    if let Some((end, _)) = text.char_indices().nth(CHARACTERS_MAX) {
+/// Truncates `text` to [`MAX_CHARACTERS`] characters, since registered values can have any length.
+fn truncate(mut text: String) -> String {
+    if let Some((end, _)) = text.char_indices().nth(MAX_CHARACTERS) {
         text.truncate(end);
         text.push('…');
     }

@@ -7,15 +7,15 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::NodeName;
 
-use super::answers::{ASK, ASKER};
-use super::{Ttl, cut};
-use crate::answer::instances::lookup::{self, Absence};
+use super::answers::{CLIENT_ADDRESS, UPSTREAM_TIMEOUT};
+use super::{Ttl, truncate};
+use crate::answer::instances::lookup::{self, NoMatch};
 use crate::answer::prepared;
-use crate::answer::records::reverse::{self, Reverse};
-use crate::answer::subject::{Flaw, Place, Subject, datacenter_label};
-use crate::answer::tools::{Context, Tools};
-use crate::config::settings::{Home, Settings, Zone};
-use crate::upstream::{QueryCall, Upstream};
+use crate::answer::query_name::{DatacenterMatch, QueryName, QueryNameError, datacenter_label};
+use crate::answer::records::reverse::{self, ReverseName};
+use crate::answer::state::{Context, WorkerState};
+use crate::config::settings::{Settings, Zone, ZoneMatch};
+use crate::upstream::{PreparedQueryCall, Upstream};
 use crate::wire::encode::rtype;
 use crate::wire::name::{DottedName, Name};
 
@@ -25,11 +25,11 @@ const NOT_LOADED: &str = "not known: this agent has not loaded the catalog yet";
 /// The rule that matched a name, with its details.
 #[derive(Debug, Default)]
 pub(super) struct Rule {
-    pub(super) word: &'static str,
+    pub(super) keyword: &'static str,
     pub(super) meaning: String,
     pub(super) service: Option<NamedService>,
     pub(super) node: Option<String>,
-    /// The name of a prepared query, which [`run_query`] has yet to explain.
+    /// The name of a prepared query, which [`run_prepared_query`] has yet to explain.
     pub(super) query: Option<String>,
     pub(super) ttl: Option<Ttl>,
     pub(super) notes: Vec<String>,
@@ -47,9 +47,9 @@ pub(super) struct NamedService {
 }
 
 impl Rule {
-    fn new(word: &'static str, meaning: impl Into<String>) -> Self {
+    fn new(keyword: &'static str, meaning: impl Into<String>) -> Self {
         Self {
-            word,
+            keyword,
             meaning: meaning.into(),
             ..Self::default()
         }
@@ -73,114 +73,123 @@ impl Rule {
 /// Finds the rule for `name`. `state` is `None` while nothing is loaded.
 pub(super) fn find(
     context: &Context<'_>,
-    tools: &mut Tools,
+    worker_state: &mut WorkerState,
     state: Option<&Catalog>,
     name: &Name,
 ) -> Rule {
     let settings = context.settings;
-    match settings.home(name) {
-        Home::Outside if settings.has_recursors() => Rule::new(
+    match settings.match_zone(name) {
+        ZoneMatch::External if settings.has_recursors() => Rule::new(
             "outside",
             "in none of herald's zones: the recursors answer it",
         ),
-        Home::Outside => {
-            let zones = settings.catalog_zones().map(text).join(" and ");
+        ZoneMatch::External => {
+            let zones = settings.catalog_zones().map(dotted_name).join(" and ");
             let meaning = format!("below neither {zones} nor arpa. nor a zone from a file");
             Rule::new("outside", meaning)
         }
-        Home::Slow => {
-            let label = settings.slow_zone_label(name).unwrap_or(0);
-            let zone = text(name.suffix(label));
+        ZoneMatch::Static => {
+            let label = settings.static_zone_label(name).unwrap_or(0);
+            let zone = dotted_name(name.suffix(label));
             let meaning = format!("answered from the zone {zone} that was loaded from a file");
             Rule::new("static zone", meaning)
         }
-        Home::Reverse(zone)
+        ZoneMatch::Reverse(zone)
             if settings.has_recursors() && reverse::is_for_recursors(name, zone, context.qtype) =>
         {
             Rule::new("reverse", "no whole address: the recursors answer it")
         }
-        Home::Reverse(zone) => reverse_name(settings, tools, state.is_some(), name, zone),
-        Home::Catalog(zone) => below_zone(context, tools, state, name, zone),
+        ZoneMatch::Reverse(zone) => {
+            reverse_name(settings, worker_state, state.is_some(), name, zone)
+        }
+        ZoneMatch::Catalog(zone) => catalog_name(context, worker_state, state, name, zone),
     }
 }
 
-fn below_zone(
+fn catalog_name(
     context: &Context<'_>,
-    tools: &mut Tools,
+    worker_state: &mut WorkerState,
     state: Option<&Catalog>,
     name: &Name,
     zone: &Zone,
 ) -> Rule {
     let settings = context.settings;
-    let zone_label = name.labels() - zone.labels;
-    let subject = match Subject::of(name, zone_label, settings) {
-        (_, Place::Elsewhere) if !tools.datacenters.knows(datacenter_label(name, zone_label)) => {
-            Subject::Missing
+    let zone_label = name.label_count() - zone.label_count;
+    let query_name = match QueryName::parse(name, zone_label, settings) {
+        (_, DatacenterMatch::Remote)
+            if !worker_state
+                .datacenters
+                .contains(datacenter_label(name, zone_label)) =>
+        {
+            QueryName::Missing
         }
         (
-            Subject::Node { .. } | Subject::Service { .. } | Subject::Query { .. },
-            Place::Elsewhere,
+            QueryName::Node { .. } | QueryName::Service { .. } | QueryName::PreparedQuery { .. },
+            DatacenterMatch::Remote,
         ) => {
             let meaning = "that datacenter cannot be queried, and NXDOMAIN might be wrong";
             return Rule::new("unreachable datacenter", meaning);
         }
-        (subject, _) => subject,
+        (query_name, _) => query_name,
     };
-    match (subject, state) {
-        (Subject::Apex, _) => {
+    match (query_name, state) {
+        (QueryName::Apex, _) => {
             let rule = Rule::new("apex", "the zone itself: SOA and NS, nothing else");
             match context.qtype {
                 rtype::NS => rule.with_node_ttl(settings),
                 _ => rule.with_negative_ttl(settings),
             }
         }
-        (Subject::NameServer, Some(_)) => Rule::new(
+        (QueryName::NameServer, Some(_)) => Rule::new(
             "name server",
             "the addresses of up to three servers, which the SOA names",
         )
         .with_node_ttl(settings),
-        (Subject::Empty, _) => Rule::new(
+        (QueryName::EmptyNonTerminal, _) => Rule::new(
             "empty non-terminal",
             "no records, but names below it have some (RFC 8020)",
         )
         .with_negative_ttl(settings),
-        (Subject::Missing, _) => {
-            let flaw = Flaw::of(name, zone_label, settings);
-            let word = match flaw {
-                Flaw::Datacenter => "unknown datacenter",
+        (QueryName::Missing, _) => {
+            let error = QueryNameError::diagnose(name, zone_label, settings);
+            let keyword = match error {
+                QueryNameError::UnknownDatacenter => "unknown datacenter",
                 _ => "no form",
             };
-            Rule::new(word, complaint(flaw, settings)).with_negative_ttl(settings)
+            Rule::new(keyword, describe_error(error, settings)).with_negative_ttl(settings)
         }
-        (Subject::Address(ip), _) => {
+        (QueryName::Address(ip), _) => {
             let meaning = format!("the address {ip}, which is the name itself");
             Rule::new("addr", meaning).with_node_ttl(settings)
         }
-        (Subject::Node { labels }, Some(state)) => {
-            node_name(settings, tools, state, name.wire(0, labels))
+        (QueryName::Node { labels }, Some(state)) => {
+            node_name(settings, worker_state, state, name.wire(0, labels))
         }
-        (Subject::Service { labels, implied }, Some(state)) => {
-            service_name(context, tools, state, name, labels, implied)
+        (QueryName::Service { labels, implied }, Some(state)) => {
+            service_name(context, worker_state, state, name, labels, implied)
         }
-        (Subject::Query { labels }, Some(_)) => Rule {
-            query: prepared::query_name(name, labels),
+        (QueryName::PreparedQuery { labels }, Some(_)) => Rule {
+            query: prepared::prepared_query_name(name, labels),
             ..Rule::new("prepared query", "no prepared query can have this name")
                 .with_negative_ttl(settings)
         },
-        (Subject::Query { .. }, None) => Rule::new("prepared query", NOT_LOADED),
-        (Subject::NameServer, None) => Rule::new("name server", NOT_LOADED),
-        (Subject::Node { .. }, None) => Rule::new("node", NOT_LOADED),
-        (Subject::Service { .. }, None) => Rule::new("service", NOT_LOADED),
+        (QueryName::PreparedQuery { .. }, None) => Rule::new("prepared query", NOT_LOADED),
+        (QueryName::NameServer, None) => Rule::new("name server", NOT_LOADED),
+        (QueryName::Node { .. }, None) => Rule::new("node", NOT_LOADED),
+        (QueryName::Service { .. }, None) => Rule::new("service", NOT_LOADED),
     }
 }
 
 /// Completes the rule for a prepared query name by executing the query.
-pub(super) async fn run_query(rule: &mut Rule, settings: &Settings, behind: &Upstream) {
+pub(super) async fn run_prepared_query(rule: &mut Rule, settings: &Settings, upstream: &Upstream) {
     let Some(name) = rule.query.take() else {
         return;
     };
-    let call = QueryCall::new(name.clone(), ASKER.ip(), settings, false);
-    rule.meaning = match behind.run(&call, clock::now() + ASK).await {
+    let call = PreparedQueryCall::new(name.clone(), CLIENT_ADDRESS.ip(), settings, false);
+    rule.meaning = match upstream
+        .execute_prepared(&call, clock::now() + UPSTREAM_TIMEOUT)
+        .await
+    {
         Err(_) => format!("no server runs the prepared query {name:?}"),
         Ok(None) => format!("no prepared query or template has the name {name:?}"),
         Ok(Some(selected)) => {
@@ -198,47 +207,54 @@ pub(super) async fn run_query(rule: &mut Rule, settings: &Settings, behind: &Ups
             let count = selected.views.len();
             format!(
                 "{} that the query {name:?} selects: {count}",
-                instances_of(service, &[])
+                describe_instances(service, &[])
             )
         }
     };
 }
 
-fn complaint(flaw: Flaw, settings: &Settings) -> String {
-    let here = &settings.datacenter;
-    match flaw {
-        Flaw::Datacenter => {
-            format!("the label before the zone is not a known datacenter; this one is {here}")
+fn describe_error(error: QueryNameError, settings: &Settings) -> String {
+    let local = &settings.datacenter;
+    match error {
+        QueryNameError::UnknownDatacenter => {
+            format!("the label before the zone is not a known datacenter; this one is {local}")
         }
-        Flaw::NoKeyword => {
+        QueryNameError::NoKeyword => {
             "the name has none of the labels service, node, query and addr, and is not a datacenter"
                 .to_owned()
         }
-        Flaw::Unbuilt => "names with connect, ingress or virtual do not exist here".to_owned(),
-        Flaw::Address => {
+        QueryNameError::Unsupported => {
+            "names with connect, ingress or virtual do not exist here".to_owned()
+        }
+        QueryNameError::InvalidAddress => {
             "before addr, 8 or 32 hexadecimal digits are needed and nothing else".to_owned()
         }
-        Flaw::Doubled => {
+        QueryNameError::RepeatedZone => {
             "the zone appears twice in the name, as happens with a search list".to_owned()
         }
     }
 }
 
-fn node_name(settings: &Settings, tools: &mut Tools, state: &Catalog, wire: &[u8]) -> Rule {
+fn node_name(
+    settings: &Settings,
+    worker_state: &mut WorkerState,
+    state: &Catalog,
+    wire: &[u8],
+) -> Rule {
     let mut dotted = DottedName::default();
-    let joined = dotted.join(wire).map(text_of);
-    let asked = joined.unwrap_or_default();
-    let found = asked.parse::<NodeName>().ok();
+    let joined = dotted.join(wire).map(lossy_string);
+    let queried = joined.unwrap_or_default();
+    let found = queried.parse::<NodeName>().ok();
     let found = found.and_then(|name| state.node(&name));
     let Some(entry) = found else {
-        let (word, meaning) = match tools.node_of_labels(wire) {
+        let (keyword, meaning) = match worker_state.node_by_labels(wire) {
             Err(true) => (
                 "empty non-terminal",
-                format!("no node is named {asked:?}, but names of nodes end in it (RFC 8020)"),
+                format!("no node is named {queried:?}, but names of nodes end in it (RFC 8020)"),
             ),
-            _ => ("node", format!("no node is named {asked:?}")),
+            _ => ("node", format!("no node is named {queried:?}")),
         };
-        return Rule::new(word, meaning).with_negative_ttl(settings);
+        return Rule::new(keyword, meaning).with_negative_ttl(settings);
     };
     let node = &entry.node;
     let name = node.name.as_str();
@@ -254,39 +270,40 @@ fn node_name(settings: &Settings, tools: &mut Tools, state: &Catalog, wire: &[u8
         address => format!("address {address}"),
     };
     let addresses = std::iter::once(address).chain(tagged).join(", ");
-    rule.notes.push(cut(format!("the node has {addresses}")));
+    rule.notes
+        .push(truncate(format!("the node has {addresses}")));
     rule
 }
 
 fn service_name(
     context: &Context<'_>,
-    tools: &mut Tools,
+    worker_state: &mut WorkerState,
     state: &Catalog,
     name: &Name,
     labels: usize,
     implied: bool,
 ) -> Rule {
     let settings = context.settings;
-    match lookup::describe(context, tools, name, labels) {
-        Ok(denoted) => {
-            let tags: Vec<String> = denoted.tags.iter().map(|tag| text_of(tag)).collect();
-            let word = match (denoted.is_rfc2782, tags.as_slice()) {
+    match lookup::describe(context, worker_state, name, labels) {
+        Ok(matched) => {
+            let tags: Vec<String> = matched.tags.iter().map(|tag| lossy_string(tag)).collect();
+            let keyword = match (matched.is_rfc2782, tags.as_slice()) {
                 (true, _) => "RFC 2782",
                 (false, []) => "service",
                 (false, [_]) => "tag",
                 (false, _) => "several tags",
             };
-            let service = denoted.service.as_str();
-            let meaning = instances_of(service, &tags);
-            let mut rule = Rule::new(word, meaning);
-            rule.ttl = Some(service_ttl(settings, &denoted.service.folded()));
+            let service = matched.service.as_str();
+            let meaning = describe_instances(service, &tags);
+            let mut rule = Rule::new(keyword, meaning);
+            rule.ttl = Some(service_ttl(settings, &matched.service.folded()));
             if implied {
                 let note = "without the word service in the name there are only SRV records";
                 rule.notes.push(note.to_owned());
             }
-            let asked = text_of(lookup::parts(name, labels).0);
-            if asked.contains('-') && asked.replace('-', "_").eq_ignore_ascii_case(service) {
-                let note = format!("no service is named {asked:?}: - is read as _");
+            let queried = lossy_string(lookup::split_service_name(name, labels).0);
+            if queried.contains('-') && queried.replace('-', "_").eq_ignore_ascii_case(service) {
+                let note = format!("no service is named {queried:?}: - is read as _");
                 rule.notes.push(note);
             }
             rule.service = Some(NamedService {
@@ -296,16 +313,16 @@ fn service_name(
             });
             rule
         }
-        Err(Absence::Empty) => Rule::new(
+        Err(NoMatch::EmptyNonTerminal) => Rule::new(
             "empty non-terminal",
             "no instances, but longer names match some (RFC 8020)",
         )
         .with_negative_ttl(settings),
-        Err(Absence::Address(ip)) => {
+        Err(NoMatch::Address(ip)) => {
             let meaning = format!("the address {ip}, as the target of an SRV record of a service");
             Rule::new("addr", meaning).with_node_ttl(settings)
         }
-        Err(Absence::Missing | Absence::Costly) => {
+        Err(NoMatch::Missing | NoMatch::TooExpensive) => {
             missing_service(settings, state, name, labels, implied)
         }
     }
@@ -319,15 +336,15 @@ fn missing_service(
     labels: usize,
     implied: bool,
 ) -> Rule {
-    let (service, tags) = lookup::parts(name, labels);
-    let service = text_of(service);
-    let tags: Vec<String> = tags().into_iter().map(text_of).collect();
+    let (service, tags) = lookup::split_service_name(name, labels);
+    let service = lossy_string(service);
+    let tags: Vec<String> = tags().into_iter().map(lossy_string).collect();
     let found = service.parse().ok().and_then(|name| state.service(&name));
     let Some(entry) = found else {
         let meaning = format!("no service named {service:?} is registered");
         return Rule::new("service", meaning).with_negative_ttl(settings);
     };
-    let meaning = format!("{}: there are none", instances_of(&service, &tags));
+    let meaning = format!("{}: there are none", describe_instances(&service, &tags));
     let mut rule = Rule::new("tag", meaning).with_negative_ttl(settings);
     rule.service = Some(NamedService {
         name: entry.name.to_string(),
@@ -337,7 +354,7 @@ fn missing_service(
     rule
 }
 
-fn instances_of(service: &str, tags: &[String]) -> String {
+fn describe_instances(service: &str, tags: &[String]) -> String {
     match tags {
         [] => format!("instances of service {service:?}"),
         [tag] => format!("instances of service {service:?} with tag {tag:?}"),
@@ -349,14 +366,14 @@ fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
     match settings.service_ttls.entry(folded) {
         Some(entry) => {
             let star = if entry.is_prefix { "*" } else { "" };
-            let key = text_of(entry.key) + star;
+            let key = lossy_string(entry.key) + star;
             Ttl {
                 seconds: entry.ttl,
                 source: format!("dns_config.service_ttl[{key:?}]"),
             }
         }
         None => Ttl {
-            seconds: settings.service_ttls.of(folded),
+            seconds: settings.service_ttls.get(folded),
             source: "default, dns_config.service_ttl has no key for it".to_owned(),
         },
     }
@@ -364,7 +381,7 @@ fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
 
 fn reverse_name(
     settings: &Settings,
-    tools: &mut Tools,
+    worker_state: &mut WorkerState,
     is_loaded: bool,
     name: &Name,
     zone: &Zone,
@@ -373,14 +390,14 @@ fn reverse_name(
     if !is_loaded {
         return rule(NOT_LOADED.to_owned());
     }
-    let denied = |meaning: &str| Rule::new("reverse", meaning).with_negative_ttl(settings);
-    let ip = match reverse::read(name) {
-        _ if name.labels() == zone.labels => return denied("a reverse zone itself"),
-        Reverse::Address(ip) => ip.to_canonical(),
-        Reverse::Part => return denied("part of an address: longer names may exist"),
-        Reverse::Other => return denied("no address"),
+    let negative = |meaning: &str| Rule::new("reverse", meaning).with_negative_ttl(settings);
+    let ip = match reverse::parse(name) {
+        _ if name.label_count() == zone.label_count => return negative("a reverse zone itself"),
+        ReverseName::Address(ip) => ip.to_canonical(),
+        ReverseName::Prefix => return negative("part of an address: longer names may exist"),
+        ReverseName::Other => return negative("no address"),
     };
-    match tools.owner_of(ip) {
+    match worker_state.owner_of(ip) {
         Some(AddressOwner::Node(node)) => {
             let mut rule = rule(format!("{ip}, the address of node {:?}", node.as_str()));
             rule.node = Some(node.to_string());
@@ -394,16 +411,18 @@ fn reverse_name(
         None if settings.has_recursors() => rule(format!(
             "{ip}, which no node and no instance has: the recursors answer it"
         )),
-        None => denied(&format!("{ip}, which no node and no instance has")),
+        None => negative(&format!("{ip}, which no node and no instance has")),
     }
 }
 
-fn text_of(octets: &[u8]) -> String {
-    String::from_utf8_lossy(octets).into_owned()
+fn lossy_string(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Converts a name in wire format to dotted form, with the final dot.
-fn text(wire: &[u8]) -> String {
+fn dotted_name(wire: &[u8]) -> String {
     let labels = crate::wire::name::labels(wire);
-    labels.fold(String::new(), |text, label| text + &text_of(label) + ".")
+    labels.fold(String::new(), |text, label| {
+        text + &lossy_string(label) + "."
+    })
 }

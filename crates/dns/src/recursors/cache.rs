@@ -79,9 +79,10 @@ impl Cache {
     /// Caches a NOERROR or NXDOMAIN response if it is complete, small and has a TTL.
     pub(super) fn insert(&self, request: &Request, found: &Message) {
         // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
-        let lacks_soa = is_denial(request, found) && !has_type(&found.authorities, RecordType::SOA);
+        let is_missing_soa =
+            is_negative(request, found) && !has_type(&found.authorities, RecordType::SOA);
         let ttl_seconds = found.all_sections().map(|it| it.ttl).min().unwrap_or(0);
-        if self.generation_entries == 0 || ttl_seconds == 0 || lacks_soa || found.truncation {
+        if self.generation_entries == 0 || ttl_seconds == 0 || is_missing_soa || found.truncation {
             return;
         }
         if let Ok(response) = found.to_vec()
@@ -120,10 +121,10 @@ impl Generations {
 
 /// Returns whether `found` has none of the requested records. A negative answer may still contain
 /// aliases.
-pub(super) fn is_denial(request: &Request, found: &Message) -> bool {
+pub(super) fn is_negative(request: &Request, found: &Message) -> bool {
     let has_records = match request.question.query_type {
         RecordType::ANY => !found.answers.is_empty(),
-        asked => has_type(&found.answers, asked),
+        query_type => has_type(&found.answers, query_type),
     };
     found.response_code == ResponseCode::NXDomain || !has_records
 }
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_ttl_counts_down_until_the_entry_expires() {
+    async fn ttl_counts_down_until_entry_expires() {
         let cache = Cache::new(2);
         let request = store(&cache, "a.example.");
         tokio::time::advance(Duration::from_secs(9)).await;
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_cache_keeps_what_is_in_use() {
+    fn full_cache_retains_entries_in_use() {
         let cache = Cache::new(8);
         let [used, unused] = ["used.example.", "unused.example."].map(|name| store(&cache, name));
         for number in 0..100 {

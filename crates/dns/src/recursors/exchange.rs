@@ -20,7 +20,7 @@ use herald_client::address::connect_udp;
 use crate::wire::response;
 
 /// Number of datagrams sent within the timeout, at equal intervals.
-pub(super) const SENDS: u32 = 3;
+pub(super) const UDP_ATTEMPTS: u32 = 3;
 /// The EDNS size advertised to recursors, which avoids fragmentation on common paths.
 const EDNS_BYTES: u16 = 1_232;
 /// Size of the receive buffer. Some servers send more than the advertised size.
@@ -101,7 +101,7 @@ impl Request {
 ///
 /// # Errors
 /// `TimedOut` after `limit`, `InvalidData` for an unusable response, or the socket's error.
-pub(super) async fn ask(
+pub(super) async fn send_query(
     server: SocketAddr,
     request: &Request,
     transport: Transport,
@@ -110,7 +110,7 @@ pub(super) async fn ask(
     let exchange = Exchange {
         server,
         transport,
-        interval: limit / SENDS,
+        interval: limit / UDP_ATTEMPTS,
         deadline: clock::now() + limit,
     };
     let first = exchange.run(request).await;
@@ -163,12 +163,12 @@ impl Exchange {
     async fn over_udp(&self, request: &Request) -> io::Result<Message> {
         let (socket, id) = (connect_udp(self.server).await?, rand::random());
         let plain = Request::plain(request.question.clone());
-        for attempt in 1..=SENDS {
+        for attempt in 1..=UDP_ATTEMPTS {
             // Some firewalls drop EDNS, so the last attempt omits it, unless the client needs
             // signatures.
             let (sent, until) = match attempt {
-                SENDS if request.dnssec_ok => (request, self.deadline),
-                SENDS => (&plain, self.deadline),
+                UDP_ATTEMPTS if request.dnssec_ok => (request, self.deadline),
+                UDP_ATTEMPTS => (&plain, self.deadline),
                 _ => (request, self.deadline.min(clock::now() + self.interval)),
             };
             socket.send(&sent.encode(id)?).await?;

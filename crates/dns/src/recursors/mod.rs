@@ -17,10 +17,10 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 
 use self::exchange::Request;
-use self::resolver::{Figures, Resolver};
+use self::resolver::{RecursorMetrics, Resolver};
 use super::handler::Transport;
 use crate::config::options::RecursorOptions;
-use crate::wire::edns::Code;
+use crate::wire::edns::EdeCode;
 use crate::wire::response;
 
 /// A handle to the recursors. Clones share the cache and the concurrency limit.
@@ -29,18 +29,18 @@ pub struct Recursors {
     /// Created by the first query, and again after a reload changes the options.
     resolver: Arc<Mutex<Option<Arc<Resolver>>>>,
     in_flight: Arc<Semaphore>,
-    figures: Figures,
+    metrics: RecursorMetrics,
     tasks: Tasks,
 }
 
 impl Recursors {
     /// Creates a handle that lets `max_in_flight` queries wait for recursors at once. Lookups and
     /// probes run in `tasks`.
-    pub fn new(in_flight_max: usize, metrics: &Metrics, tasks: &Tasks) -> Self {
+    pub fn new(max_in_flight: usize, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
             resolver: Arc::default(),
-            in_flight: Arc::new(Semaphore::new(in_flight_max)),
-            figures: Figures::new(metrics),
+            in_flight: Arc::new(Semaphore::new(max_in_flight)),
+            metrics: RecursorMetrics::new(metrics),
             tasks: tasks.clone(),
         }
     }
@@ -61,7 +61,7 @@ impl Recursors {
         options: &RecursorOptions,
     ) -> Message {
         let Some(request) = Request::new(query) else {
-            return response::failure(Code::Other);
+            return response::servfail(EdeCode::Other);
         };
         let resolver = self.resolver(options);
         resolver.resolve(request, transport, &self.in_flight).await
@@ -70,7 +70,7 @@ impl Recursors {
     fn resolver(&self, options: &RecursorOptions) -> Arc<Resolver> {
         let mut current = self.current();
         current.take_if(|resolver| resolver.options != *options);
-        let new = || Arc::new(Resolver::new(options, self.figures.clone(), &self.tasks));
+        let new = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
         Arc::clone(current.get_or_insert_with(new))
     }
 

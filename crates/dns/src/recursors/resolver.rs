@@ -17,7 +17,7 @@ use prometheus_client::metrics::counter::Counter;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use herald_base::metrics::figures;
+use herald_base::metrics::metrics;
 use herald_base::task::Tasks;
 use herald_client::Transport;
 
@@ -25,7 +25,7 @@ use super::cache::{self, Cache};
 use super::exchange::Request;
 use super::server::Server;
 use crate::config::options::{RecursorOptions, Strategy};
-use crate::wire::edns::Code;
+use crate::wire::edns::EdeCode;
 use crate::wire::response;
 
 /// Maximum TTL of a negative answer from a fallback.
@@ -33,9 +33,9 @@ const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
 /// Maximum TTL of a fallback's records, which may be the external view of an internal name.
 const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 
-figures! {
+metrics! {
     /// The metrics of the recursors.
-    pub(super) struct Figures {
+    pub(super) struct RecursorMetrics {
         lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of external names, by outcome";
         timeouts: Counter = "dns_recursor_timeouts", "Questions that a recursor did not answer";
     }
@@ -54,19 +54,19 @@ pub(super) struct Resolver {
     /// The lookups in flight. Each holds a permit, which bounds their number.
     #[debug(skip)]
     lookups: Mutex<HashMap<Request, Lookup>>,
-    figures: Figures,
+    metrics: RecursorMetrics,
     tasks: Tasks,
 }
 
 impl Resolver {
-    pub(super) fn new(options: &RecursorOptions, figures: Figures, tasks: &Tasks) -> Self {
+    pub(super) fn new(options: &RecursorOptions, metrics: RecursorMetrics, tasks: &Tasks) -> Self {
         let server = |address: &SocketAddr| Arc::new(Server::new(*address, options.timeout, tasks));
         Self {
             options: options.clone(),
             cache: Cache::new(options.cache_entries),
             servers: options.addresses.iter().map(server).collect(),
             lookups: Mutex::default(),
-            figures,
+            metrics,
             tasks: tasks.clone(),
         }
     }
@@ -79,8 +79,8 @@ impl Resolver {
         transport: Transport,
         in_flight: &Arc<Semaphore>,
     ) -> Message {
-        let count = |outcome| self.figures.lookups.with([outcome]).inc();
-        let failure = || response::failure(Code::NoReachableAuthority);
+        let count = |outcome| self.metrics.lookups.with([outcome]).inc();
+        let failure = || response::servfail(EdeCode::NoReachableAuthority);
         if let Some(found) = self.cache.get(&request) {
             count("cached");
             return found;
@@ -114,21 +114,21 @@ impl Resolver {
         lookups.insert(request.clone(), lookup.clone());
         let resolver = Arc::clone(self);
         self.tasks.spawn(async move {
-            let found = resolver.ask_in_turn(&request, transport).await;
+            let found = resolver.query_in_order(&request, transport).await;
             resolver.lookups().remove(&request);
             drop((sender.send(found), permit));
         });
         (lookup, None)
     }
 
-    async fn ask_in_turn(&self, request: &Request, transport: Transport) -> Message {
-        let mut failure = response::failure(Code::NoReachableAuthority);
-        for (place, server) in self.order() {
-            match server.ask(request, transport).await {
+    async fn query_in_order(&self, request: &Request, transport: Transport) -> Message {
+        let mut failure = response::servfail(EdeCode::NoReachableAuthority);
+        for (position, server) in self.order() {
+            match server.query(request, transport).await {
                 Ok(mut found) if response::is_conclusive(&found) => {
                     found.metadata.authoritative = false;
                     found.signature = None;
-                    self.limit_ttls(request, &mut found, place > 0);
+                    self.limit_ttls(request, &mut found, position > 0);
                     self.cache.insert(request, &found);
                     return found;
                 }
@@ -138,7 +138,7 @@ impl Resolver {
                     failure.edns = found.edns;
                 }
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
-                    self.figures.timeouts.inc();
+                    self.metrics.timeouts.inc();
                 }
                 Ok(_) | Err(_) => {}
             }
@@ -154,7 +154,7 @@ impl Resolver {
             servers.shuffle(&mut rand::rng());
         }
         let mut order: Vec<_> = servers.into_iter().enumerate().collect();
-        order.sort_by_cached_key(|(_, server)| server.is_silent());
+        order.sort_by_cached_key(|(_, server)| server.is_unresponsive());
         order
     }
 
@@ -165,12 +165,12 @@ impl Resolver {
             positive = positive.min(FALLBACK_MAX_TTL);
             negative = negative.min(FALLBACK_MAX_NEGATIVE_TTL);
         }
-        let is_denial = cache::is_denial(request, found);
+        let is_negative = cache::is_negative(request, found);
         let sections = [
             (&mut found.answers, positive),
             (
                 &mut found.authorities,
-                if is_denial { negative } else { positive },
+                if is_negative { negative } else { positive },
             ),
             (&mut found.additionals, positive),
         ];
@@ -178,7 +178,7 @@ impl Resolver {
             let limit = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
             for record in records {
                 record.ttl = record.ttl.min(limit);
-                if is_denial && let RData::SOA(soa) = &record.data {
+                if is_negative && let RData::SOA(soa) = &record.data {
                     // RFC 2308 §5.
                     record.ttl = record.ttl.min(soa.minimum);
                 }

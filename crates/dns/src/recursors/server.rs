@@ -22,7 +22,7 @@ use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_client::Transport;
 
-use super::exchange::{self, Request, SENDS};
+use super::exchange::{self, Request, UDP_ATTEMPTS};
 
 /// Minimum time between the starts of two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ struct Health {
     responded_at: Option<Instant>,
     /// The last client question that got a response.
     answered: Option<Query>,
-    is_silent: bool,
+    is_unresponsive: bool,
     is_probed: bool,
 }
 
@@ -56,40 +56,40 @@ impl Server {
         }
     }
 
-    pub(super) fn is_silent(&self) -> bool {
-        self.health().is_silent
+    pub(super) fn is_unresponsive(&self) -> bool {
+        self.health().is_unresponsive
     }
 
     /// Queries this recursor, and updates its health from the outcome.
     ///
     /// # Errors
-    /// Those of [`exchange::ask`].
-    pub(super) async fn ask(
+    /// Those of [`exchange::send_query`].
+    pub(super) async fn query(
         self: &Arc<Self>,
         request: &Request,
         transport: Transport,
     ) -> io::Result<Message> {
         let sent = clock::now();
-        let mut asked = pin!(exchange::ask(
+        let mut response = pin!(exchange::send_query(
             self.address,
             request,
             transport,
             self.timeout
         ));
-        let early = tokio::time::timeout(self.timeout / SENDS, &mut asked).await;
+        let early = tokio::time::timeout(self.timeout / UDP_ATTEMPTS, &mut response).await;
         let result = if let Ok(result) = early {
             result
         } else {
             self.start_probing(sent, &request.question);
-            asked.await
+            response.await
         };
         match &result {
             Ok(_) => {
                 self.health().answered = Some(request.question.clone());
-                self.note_response();
+                self.record_response();
             }
-            Err(error) if means_silence(error) => {
-                self.note_silence(sent, error);
+            Err(error) if is_recursor_failure(error) => {
+                self.record_no_response(sent, error);
                 self.start_probing(sent, &request.question);
             }
             Err(_) => {}
@@ -97,18 +97,18 @@ impl Server {
         result
     }
 
-    fn note_response(&self) {
+    fn record_response(&self) {
         let mut health = self.health();
         health.responded_at = Some(clock::now());
-        if std::mem::take(&mut health.is_silent) {
+        if std::mem::take(&mut health.is_unresponsive) {
             tracing::info!("recursor {} responds again", self.address);
         }
     }
 
-    fn note_silence(&self, since: Instant, error: &io::Error) {
+    fn record_no_response(&self, since: Instant, error: &io::Error) {
         let mut health = self.health();
-        if health.responded_at < Some(since) && !health.is_silent {
-            health.is_silent = true;
+        if health.responded_at < Some(since) && !health.is_unresponsive {
+            health.is_unresponsive = true;
             let address = self.address;
             tracing::warn!("recursor {address} is not responding and will be tried last: {error}");
         }
@@ -140,15 +140,16 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         for request in &requests {
             // Probe as for a TCP client, which tries both transports, since some recursors support
             // only one.
-            let asked = exchange::ask(server.address, request, Transport::Tcp, server.timeout);
-            probes.push(asked.boxed());
+            let response =
+                exchange::send_query(server.address, request, Transport::Tcp, server.timeout);
+            probes.push(response.boxed());
         }
         if select_ok(probes).await.is_ok() {
-            server.note_response();
+            server.record_response();
         }
         {
             let mut health = server.health();
-            if health.responded_at >= Some(since) && !health.is_silent {
+            if health.responded_at >= Some(since) && !health.is_unresponsive {
                 health.is_probed = false;
                 return;
             }
@@ -161,7 +162,7 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
 
 /// Returns whether an error is the recursor's fault. Others, such as running out of descriptors,
 /// are local.
-fn means_silence(error: &io::Error) -> bool {
+fn is_recursor_failure(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::TimedOut

@@ -18,15 +18,15 @@ use hickory_proto::rr::{Name, Record, RecordType};
 
 use herald_base::clock;
 
-use super::desk::Memory;
-use crate::config::settings::{Home, Settings};
+use super::handler_pool::MemorySource;
+use crate::config::settings::{Settings, ZoneMatch};
 use crate::handler::{ReceivedQuery, Reply};
 use crate::recursors::Recursors;
 use crate::static_zones::StaticZones;
-use crate::upstream::foreign::Datacenters;
 use crate::upstream::freshness::Freshness;
-use crate::upstream::{Upstream, UpstreamFacts};
-use crate::wire::edns::Code;
+use crate::upstream::remote_dc::Datacenters;
+use crate::upstream::{Upstream, UpstreamResults};
+use crate::wire::edns::EdeCode;
 use crate::wire::response::{self, alias_target, has_type};
 
 /// Timeout for a whole chain. It outlasts one dead recursor, and is below the 5 s after which stub
@@ -38,10 +38,10 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(900);
 const MAX_ALIASES: usize = 32;
 
 /// Resolves the alias chain of one query, using every source of answers.
-pub(crate) struct Follower<'a> {
-    pub(crate) memory: &'a dyn Memory,
+pub(crate) struct AliasResolver<'a> {
+    pub(crate) memory: &'a dyn MemorySource,
     pub(crate) freshness: &'a Freshness,
-    pub(crate) behind: &'a Upstream,
+    pub(crate) upstream: &'a Upstream,
     pub(crate) datacenters: &'a Datacenters,
     pub(crate) zones: &'a StaticZones,
     pub(crate) recursors: &'a Recursors,
@@ -64,7 +64,7 @@ struct Chain {
     has_catalog: bool,
 }
 
-impl Follower<'_> {
+impl AliasResolver<'_> {
     /// Performs the remaining `step`. `message` is the query for [`Reply::Forward`], and the
     /// partial answer for [`Reply::Alias`]. Returns `None` if a message cannot be decoded or
     /// encoded.
@@ -72,20 +72,24 @@ impl Follower<'_> {
         let (settings, client) = (self.settings, self.received.source.ip());
         let message = Message::from_vec(message).ok()?;
         let question = message.queries.first()?.clone();
-        let (first, source, max_bytes) = if let Reply::Alias { octets_max, .. } = step {
-            let source = match response::home(&question.name, settings) {
-                Home::Slow => Source::StaticZone,
+        let (first, source, max_bytes) = if let Reply::Alias {
+            max_bytes: max_data,
+            ..
+        } = step
+        {
+            let source = match response::match_zone(&question.name, settings) {
+                ZoneMatch::Static => Source::StaticZone,
                 _ => Source::Catalog,
             };
-            (message, source, octets_max)
+            (message, source, max_data)
         } else {
             let accepted = message.edns.as_ref().map(Edns::max_payload);
-            let max_bytes = self.received.answer_max(accepted, settings);
-            let found = self.ask_recursors(&message).await;
-            let first = response::to_query(&message, found, client, settings);
+            let max_bytes = self.received.max_answer_bytes(accepted, settings);
+            let found = self.query_recursors(&message).await;
+            let first = response::for_query(&message, found, client, settings);
             let mut targets = first.answers.iter().filter_map(alias_target);
-            let leads_here = targets.any(|target| self.is_own(target));
-            if !(leads_here && response::follows_aliases(question.query_type)) {
+            let has_local_target = targets.any(|target| self.is_authoritative_for(target));
+            if !(has_local_target && response::follows_aliases(question.query_type)) {
                 return response::encode(first, max_bytes, true, settings);
             }
             (first, Source::Recursors, max_bytes)
@@ -100,7 +104,7 @@ impl Follower<'_> {
         };
         let last = self.follow(&mut chain, &mut answer, (source, first), max_bytes);
         let last = tokio::time::timeout(CHAIN_TIMEOUT, last).await;
-        let last = last.unwrap_or_else(|_| response::failure(Code::NoReachableAuthority));
+        let last = last.unwrap_or_else(|_| response::servfail(EdeCode::NoReachableAuthority));
         let may_truncate = settings.enable_truncate || !chain.has_catalog;
         chain.finish(&mut answer, last);
         response::encode(answer, max_bytes, may_truncate, settings)
@@ -115,20 +119,20 @@ impl Follower<'_> {
         (mut source, mut found): (Source, Message),
         max_bytes: u16,
     ) -> Message {
-        let nothing = || Message::response(0, OpCode::Query);
+        let empty = || Message::response(0, OpCode::Query);
         loop {
             chain.has_catalog |= source == Source::Catalog;
             let mut is_open = false;
             while let Some(target) = chain.advance(&found) {
                 if chain.aliases.iter().any(|alias| alias.name == target) {
-                    return nothing();
+                    return empty();
                 }
                 if chain.aliases.len() > MAX_ALIASES {
-                    return response::failure(Code::Other);
+                    return response::servfail(EdeCode::Other);
                 }
                 // Never trust a recursor about one of herald's own names.
-                if source == Source::Recursors && self.is_own(&target) {
-                    found = nothing();
+                if source == Source::Recursors && self.is_authoritative_for(&target) {
+                    found = empty();
                 }
                 is_open = true;
             }
@@ -145,7 +149,7 @@ impl Follower<'_> {
             let query = next_query(answer, chain.end.clone(), max_bytes);
             match self.lookup(&query).await {
                 Some(next) => (source, found) = next,
-                None => return nothing(),
+                None => return empty(),
             }
         }
     }
@@ -157,52 +161,55 @@ impl Follower<'_> {
         // Without RD the client is a resolver that follows aliases itself.
         let may_recurse =
             query.recursion_desired && self.settings.recurses_for(self.received.source.ip());
-        match response::home(&question.name, self.settings) {
-            Home::Outside => {}
-            Home::Slow => {
+        match response::match_zone(&question.name, self.settings) {
+            ZoneMatch::External => {}
+            ZoneMatch::Static => {
                 let found = self.zones.lookup(question)?;
                 if !(may_recurse && response::is_referral(&found)) {
                     return Some((Source::StaticZone, found));
                 }
             }
-            Home::Catalog(_) | Home::Reverse(_) => match self.ask_memory(query).await {
+            ZoneMatch::Catalog(_) | ZoneMatch::Reverse(_) => match self.query_memory(query).await {
                 Ok((Reply::Forward, _)) => {}
                 Ok((Reply::Send(_) | Reply::Alias { .. }, bytes)) => {
                     let found = Message::from_vec(&bytes);
-                    let found = found.unwrap_or_else(|_| response::failure(Code::Other));
+                    let found = found.unwrap_or_else(|_| response::servfail(EdeCode::Other));
                     return Some((Source::Catalog, found));
                 }
                 Ok(_) => return None,
-                Err(code) => return Some((Source::Catalog, response::failure(code))),
+                Err(code) => return Some((Source::Catalog, response::servfail(code))),
             },
         }
         if !may_recurse {
             return None;
         }
-        Some((Source::Recursors, self.ask_recursors(query).await))
+        Some((Source::Recursors, self.query_recursors(query).await))
     }
 
-    async fn ask_memory(&self, query: &Message) -> Result<(Reply, Vec<u8>), Code> {
-        let query = query.to_vec().map_err(|_| Code::Other)?;
+    async fn query_memory(&self, query: &Message) -> Result<(Reply, Vec<u8>), EdeCode> {
+        let query = query.to_vec().map_err(|_| EdeCode::Other)?;
         let received = ReceivedQuery {
             length: query.len(),
             ..*self.received
         };
-        let limit = clock::now() + UPSTREAM_TIMEOUT;
-        self.freshness.loaded_by(limit).await;
-        let attempt = |known: &UpstreamFacts| self.memory.answer(&query, &received, known);
-        let (step, bytes, _) = self.behind.settle(self.datacenters, limit, attempt).await?;
+        let deadline = clock::now() + UPSTREAM_TIMEOUT;
+        self.freshness.wait_until_loaded(deadline).await;
+        let attempt = |results: &UpstreamResults| self.memory.answer(&query, &received, results);
+        let (step, bytes, _) = self
+            .upstream
+            .resolve(self.datacenters, deadline, attempt)
+            .await?;
         Ok((step, bytes))
     }
 
-    async fn ask_recursors(&self, query: &Message) -> Message {
+    async fn query_recursors(&self, query: &Message) -> Message {
         let (transport, options) = (self.received.transport, &self.settings.recursors);
         self.recursors.resolve(query, transport, options).await
     }
 
-    fn is_own(&self, name: &Name) -> bool {
-        let home = response::home(name, self.settings);
-        matches!(home, Home::Catalog(_) | Home::Slow)
+    fn is_authoritative_for(&self, name: &Name) -> bool {
+        let zone_match = response::match_zone(name, self.settings);
+        matches!(zone_match, ZoneMatch::Catalog(_) | ZoneMatch::Static)
     }
 }
 

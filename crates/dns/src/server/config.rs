@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use herald_base::activation::Sockets;
+use herald_base::activation::InheritedSockets;
 use herald_base::document::keys;
 
 keys! {
@@ -27,7 +27,7 @@ keys! {
         batching: bool = true,
         /// Size of a UDP socket's receive buffer, as the kernel accounts for it (a small query
         /// counts as about 400 bytes).
-        receive_buffer_octets: usize = 4 * 1024 * 1024,
+        receive_buffer_bytes: usize = 4 * 1024 * 1024,
         /// How long the queue of UDP queries may stay non-empty. After that the agent considers
         /// itself overloaded and drops queries that have waited too long.
         queue_deadline: Duration = Duration::from_millis(100)
@@ -35,11 +35,11 @@ keys! {
         /// During overload, queries that have waited longer than this are shed.
         queue_target: Duration = Duration::from_millis(5),
         /// Limits of TCP connections.
-        tcp: TcpLimits => part(),
+        tcp: TcpLimits => nested(),
         /// Limits of the slow path, which handles queries that memory cannot answer.
-        slow: SlowLimits,
+        slow: SlowPathConfig,
         /// Inherited sockets, used instead of binding when one matches a listen address.
-        sockets: Sockets,
+        sockets: InheritedSockets,
     }
 }
 
@@ -49,35 +49,35 @@ keys! {
     pub struct TcpLimits {
         /// Maximum number of concurrent DNS connections over TCP. Further connections are closed
         /// immediately.
-        connections_max: usize = 1_024 => integer("dns_config.tcp_connections_max", 1..=1_000_000),
+        max_connections: usize = 1_024 => integer("dns_config.tcp_connections_max", 1..=1_000_000),
         /// Maximum number of connections per client address. Further connections are closed
         /// immediately.
-        client_connections_max: usize = 256,
+        max_client_connections: usize = 256,
         /// A new connection that sends nothing is closed after this long.
-        first_octet: Duration = Duration::from_secs(2),
+        first_byte_timeout: Duration = Duration::from_secs(2),
         /// A message must be complete this long after its first byte.
-        message: Duration = Duration::from_secs(2),
+        message_timeout: Duration = Duration::from_secs(2),
         /// A connection is closed this long after its last answer (RFC 7766 §6.2.3).
-        idle: Duration = Duration::from_secs(8),
+        idle_timeout: Duration = Duration::from_secs(8),
         /// A client must read its answers within this time.
-        write: Duration = Duration::from_secs(5),
+        write_timeout: Duration = Duration::from_secs(5),
     }
 }
 
 /// Limits of the slow path.
 #[derive(Clone, Debug, PartialEq, Eq, smart_default::SmartDefault)]
-pub struct SlowLimits {
+pub struct SlowPathConfig {
     /// Maximum number of queries queued or in progress. Further queries get SERVFAIL immediately.
     /// Default: 1,024.
     #[default(1_024)]
-    pub queries_max: usize,
+    pub max_queries: usize,
     /// Maximum number of queries in progress. Default: 64.
     #[default(64)]
-    pub concurrent_max: usize,
+    pub max_concurrent: usize,
     /// Maximum number of queries waiting for a recursor. Further queries get SERVFAIL immediately,
     /// unless their answer is cached. Each holds up to three sockets. Default: 256.
     #[default(256)]
-    pub forwarded_max: usize,
+    pub max_forwarded: usize,
     /// A query gets its answer or SERVFAIL within this time, or 0.9 s later if it may need another
     /// datacenter. Default: 1 s.
     #[default(Duration::from_secs(1))]

@@ -2,9 +2,9 @@
 
 pub(crate) mod aliases;
 pub(crate) mod config;
-pub(crate) mod counters;
-pub(crate) mod desk;
-pub(crate) mod slow;
+pub(crate) mod handler_pool;
+pub(crate) mod metrics;
+pub(crate) mod slow_path;
 pub(crate) mod socket;
 pub(crate) mod tcp;
 pub(crate) mod udp;
@@ -22,16 +22,16 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 
 use self::config::Config;
-use self::counters::{Counters, Totals};
-use self::desk::Desks;
-use self::slow::{Help, Slow};
-use self::socket::{BindError, Bound, Datagrams};
+use self::handler_pool::HandlerPool;
+use self::metrics::{DatagramTotals, DnsMetrics};
+use self::slow_path::{SlowPath, SlowPathSources};
+use self::socket::{BindError, BoundSockets, DnsSocket};
 use self::udp::Worker;
-use super::handler::{Handler, Handlers};
+use super::handler::{Handler, HandlerFactory};
 use crate::upstream::freshness::Freshness;
 
 /// Maximum time that workers wait for the initial state before they start answering.
-const FIRST_STATE: Duration = Duration::from_secs(1);
+const INITIAL_STATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why DNS failed to start. Nothing is listening afterwards.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub enum StartError {
 pub struct Handle {
     addresses: Vec<SocketAddr>,
     workers: usize,
-    counters: Arc<Counters>,
+    metrics: Arc<DnsMetrics>,
 }
 
 impl Handle {
@@ -67,8 +67,8 @@ impl Handle {
     }
 
     /// Returns the datagram totals by outcome.
-    pub fn totals(&self) -> Totals {
-        self.counters.totals()
+    pub fn totals(&self) -> DatagramTotals {
+        self.metrics.totals()
     }
 }
 
@@ -80,7 +80,7 @@ impl Handle {
 /// the address and port.
 pub fn start<H: Handler>(
     config: &Config,
-    help: impl Into<Help>,
+    sources: impl Into<SlowPathSources>,
     handlers: impl Fn() -> H + Send + Sync + 'static,
     metrics: &Metrics,
     tasks: &Tasks,
@@ -91,40 +91,46 @@ pub fn start<H: Handler>(
     let workers = config.worker_count();
     let bound = socket::bind(config, workers)?;
     let addresses = bound.iter().map(|bound| bound.address).collect();
-    let all = bound
+    let udp_sockets = bound
         .iter()
-        .flat_map(|bound| bound.datagrams.iter().cloned())
+        .flat_map(|bound| bound.udp_sockets.iter().cloned())
         .collect();
-    let counters = Counters::new(workers, all, metrics);
-    let handlers: Handlers<H> = Arc::new(handlers);
-    let desks = Arc::new(Desks::new(Arc::clone(&handlers)));
-    let memory = Arc::clone(&desks);
-    let help: Help = help.into();
-    let freshness = Arc::clone(&help.freshness);
-    let slow = Slow::start(&config.slow, help, memory, Arc::clone(&counters), tasks);
+    let dns_metrics = DnsMetrics::new(workers, udp_sockets, metrics);
+    let handlers: HandlerFactory<H> = Arc::new(handlers);
+    let handler_pool = Arc::new(HandlerPool::new(Arc::clone(&handlers)));
+    let memory = Arc::clone(&handler_pool);
+    let sources: SlowPathSources = sources.into();
+    let freshness = Arc::clone(&sources.freshness);
+    let slow_path = SlowPath::start(
+        &config.slow,
+        sources,
+        memory,
+        Arc::clone(&dns_metrics),
+        tasks,
+    );
     let stop = stop_flag(tasks);
     let runtime = tokio::runtime::Handle::current();
-    for number in 0..workers {
+    for index in 0..workers {
         let worker = Worker {
-            number,
-            handlers: Arc::clone(&handlers),
-            sockets: sockets_of(&bound, number),
-            slow: slow.clone(),
-            counters: Arc::clone(&counters),
+            index,
+            handler_factory: Arc::clone(&handlers),
+            sockets: worker_sockets(&bound, index),
+            slow_path: slow_path.clone(),
+            metrics: Arc::clone(&dns_metrics),
             stop: Arc::clone(&stop),
         };
         let (config, runtime) = (config.clone(), runtime.clone());
-        let first_state = first_state(Arc::clone(&freshness), tasks);
-        tasks.spawn_thread(&format!("dns-{number}"), move || {
-            runtime.block_on(first_state);
+        let initial_state = wait_for_initial_state(Arc::clone(&freshness), tasks);
+        tasks.spawn_thread(&format!("dns-{index}"), move || {
+            runtime.block_on(initial_state);
             worker.run(&config);
         })?;
     }
     let server = tcp::Server::new(
         config.tcp.clone(),
-        desks,
-        slow,
-        Arc::clone(&counters),
+        handler_pool,
+        slow_path,
+        Arc::clone(&dns_metrics),
         tasks,
     );
     for bound in bound {
@@ -134,27 +140,30 @@ pub fn start<H: Handler>(
     Ok(Handle {
         addresses,
         workers,
-        counters,
+        metrics: dns_metrics,
     })
 }
 
-/// Waits for the initial state, for at most [`FIRST_STATE`]. Meanwhile queries queue in the kernel,
+/// Waits for the initial state, for at most [`INITIAL_STATE_TIMEOUT`]. Meanwhile queries queue in the kernel,
 /// which can hold more of them than the slow path.
-fn first_state(freshness: Arc<Freshness>, tasks: &Tasks) -> impl Future<Output = ()> + use<> {
+fn wait_for_initial_state(
+    freshness: Arc<Freshness>,
+    tasks: &Tasks,
+) -> impl Future<Output = ()> + use<> {
     let stopping = tasks.stopping();
     async move {
         tokio::select! {
             biased;
             () = stopping.cancelled() => {}
-            () = freshness.loaded_by(clock::now() + FIRST_STATE) => {}
+            () = freshness.wait_until_loaded(clock::now() + INITIAL_STATE_TIMEOUT) => {}
         }
     }
 }
 
-fn sockets_of(bound: &[Bound], worker: usize) -> Vec<Arc<Datagrams>> {
+fn worker_sockets(bound: &[BoundSockets], worker: usize) -> Vec<Arc<DnsSocket>> {
     bound
         .iter()
-        .filter_map(|bound| bound.datagrams.get(worker))
+        .filter_map(|bound| bound.udp_sockets.get(worker))
         .cloned()
         .collect()
 }
@@ -162,16 +171,16 @@ fn sockets_of(bound: &[Bound], worker: usize) -> Vec<Arc<Datagrams>> {
 /// Returns a flag that is set when the tasks are stopped or their runtime is dropped. Workers check
 /// it every few batches, because checking the token itself takes a lock.
 fn stop_flag(tasks: &Tasks) -> Arc<AtomicBool> {
-    struct Raise(Arc<AtomicBool>);
-    impl Drop for Raise {
+    struct SetOnDrop(Arc<AtomicBool>);
+    impl Drop for SetOnDrop {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
     }
     let flag = Arc::new(AtomicBool::new(false));
-    let raise = Raise(Arc::clone(&flag));
+    let guard = SetOnDrop(Arc::clone(&flag));
     tasks.spawn(async move {
-        let _raise = raise;
+        let _guard = guard;
         std::future::pending::<()>().await;
     });
     flag

@@ -17,15 +17,15 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
-use herald_base::log::optional;
+use herald_base::log::warn_if_unsupported;
 
 use super::config::Config;
 
 /// Maximum time a worker blocks in the kernel before it checks the stop signal.
-pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Number of attempts when the system picks the port and it turns out to be taken for UDP.
-const PORT_TRIES: usize = 16;
+const MAX_PORT_ATTEMPTS: usize = 16;
 
 /// Number of connections that the kernel queues before they are accepted.
 const BACKLOG: i32 = 1_024;
@@ -49,7 +49,7 @@ pub struct BindError {
     expect(dead_code, reason = "only Linux reports the destination address")
 )]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Local {
+pub(crate) enum LocalAddress {
     /// An IPv4 address.
     V4(Ipv4Addr),
     /// An IPv6 address and, for link-local ones, the interface.
@@ -58,7 +58,7 @@ pub(crate) enum Local {
 
 /// One worker's UDP socket on one address.
 #[derive(Debug)]
-pub(crate) struct Datagrams {
+pub(crate) struct DnsSocket {
     socket: UdpSocket,
     #[cfg(target_os = "linux")]
     address: SocketAddr,
@@ -67,28 +67,32 @@ pub(crate) struct Datagrams {
 
 /// The sockets of one address.
 #[derive(Debug)]
-pub(crate) struct Bound {
+pub(crate) struct BoundSockets {
     /// The address, with the port that was picked.
     pub(crate) address: SocketAddr,
     /// The TCP listener, in non-blocking mode.
     pub(crate) listener: TcpListener,
     /// One UDP socket per worker. Workers share sockets if fewer were inherited.
-    pub(crate) datagrams: Vec<Arc<Datagrams>>,
+    pub(crate) udp_sockets: Vec<Arc<DnsSocket>>,
 }
 
 /// Binds every address of `config`, with a UDP socket for each of `workers` workers.
-pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<Bound>, BindError> {
-    let mut tries = if config.port == 0 { PORT_TRIES } else { 1 };
+pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
+    let mut attempts = if config.port == 0 {
+        MAX_PORT_ATTEMPTS
+    } else {
+        1
+    };
     loop {
-        tries -= 1;
+        attempts -= 1;
         match bind_all(config, workers) {
-            Err(error) if tries > 0 && error.source.kind() == io::ErrorKind::AddrInUse => {}
+            Err(error) if attempts > 0 && error.source.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
     }
 }
 
-fn bind_all(config: &Config, workers: usize) -> Result<Vec<Bound>, BindError> {
+fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
     let mut port = config.port;
     let mut all = Vec::with_capacity(config.addresses.len());
     for ip in &config.addresses {
@@ -100,7 +104,11 @@ fn bind_all(config: &Config, workers: usize) -> Result<Vec<Bound>, BindError> {
     Ok(all)
 }
 
-fn bind_one(address: SocketAddr, config: &Config, workers: usize) -> Result<Bound, BindError> {
+fn bind_one(
+    address: SocketAddr,
+    config: &Config,
+    workers: usize,
+) -> Result<BoundSockets, BindError> {
     let failed = |transport, address| {
         move |source| BindError {
             address,
@@ -108,24 +116,24 @@ fn bind_one(address: SocketAddr, config: &Config, workers: usize) -> Result<Boun
             source,
         }
     };
-    let only_v6 = address.is_ipv6() && !stands_for_both(address, config);
-    let listener = match config.sockets.listener(address) {
+    let only_v6 = address.is_ipv6() && !is_dual_stack(address, config);
+    let listener = match config.sockets.take_tcp(address) {
         Some(listener) => listener.set_nonblocking(true).map(|()| listener),
         None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
     };
     let listener = listener.map_err(failed("tcp", address))?;
     let address = listener.local_addr().map_err(failed("tcp", address))?;
-    let inherited = config.sockets.datagrams(address);
-    let datagrams = if inherited.is_empty() {
+    let inherited = config.sockets.take_udp(address);
+    let udp_sockets = if inherited.is_empty() {
         share_port(address, only_v6, config, workers)
     } else {
         adopt_all(inherited, address, config, workers)
     };
-    let datagrams = datagrams.map_err(failed("udp", address))?;
-    Ok(Bound {
+    let udp_sockets = udp_sockets.map_err(failed("udp", address))?;
+    Ok(BoundSockets {
         address,
         listener,
-        datagrams,
+        udp_sockets,
     })
 }
 
@@ -135,8 +143,8 @@ fn adopt_all(
     address: SocketAddr,
     config: &Config,
     workers: usize,
-) -> io::Result<Vec<Arc<Datagrams>>> {
-    let adopt = |socket| Datagrams::adopt(socket, address, config).map(Arc::new);
+) -> io::Result<Vec<Arc<DnsSocket>>> {
+    let adopt = |socket| DnsSocket::adopt(socket, address, config).map(Arc::new);
     let adopted: Vec<_> = sockets.into_iter().map(adopt).collect::<io::Result<_>>()?;
     Ok(adopted.into_iter().cycle().take(workers).collect())
 }
@@ -147,19 +155,19 @@ fn share_port(
     only_v6: bool,
     config: &Config,
     workers: usize,
-) -> io::Result<Vec<Arc<Datagrams>>> {
+) -> io::Result<Vec<Arc<DnsSocket>>> {
     // Another program that holds only the UDP port would share it silently. This exclusive bind
     // detects it.
     open(address, Type::DGRAM, only_v6)?.bind(&address.into())?;
     (0..workers)
-        .map(|_| Datagrams::bind(address, only_v6, config).map(Arc::new))
+        .map(|_| DnsSocket::bind(address, only_v6, config).map(Arc::new))
         .collect()
 }
 
 /// Returns whether `address` is `::` with no IPv4 address configured, in which case it covers IPv4
 /// too. Alongside an IPv4 address it covers only IPv6, since two sockets cannot bind the same
 /// address.
-fn stands_for_both(address: SocketAddr, config: &Config) -> bool {
+fn is_dual_stack(address: SocketAddr, config: &Config) -> bool {
     address.ip().is_unspecified() && config.addresses.iter().all(IpAddr::is_ipv6)
 }
 
@@ -182,7 +190,7 @@ fn open(address: SocketAddr, kind: Type, only_v6: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-impl Datagrams {
+impl DnsSocket {
     fn bind(address: SocketAddr, only_v6: bool, config: &Config) -> io::Result<Self> {
         let socket = open(address, Type::DGRAM, only_v6)?;
         socket.set_reuse_port(true)?;
@@ -202,8 +210,8 @@ impl Datagrams {
     }
 
     fn new(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
-        socket.set_read_timeout(Some(WAIT_MAX))?;
-        socket.set_write_timeout(Some(WAIT_MAX))?;
+        socket.set_read_timeout(Some(POLL_TIMEOUT))?;
+        socket.set_write_timeout(Some(POLL_TIMEOUT))?;
         let inode = system::inode(&socket);
         let this = Self {
             socket,
@@ -211,9 +219,9 @@ impl Datagrams {
             address,
             inode,
         };
-        optional(
+        warn_if_unsupported(
             "a larger queue for DNS queries",
-            this.resize(config.receive_buffer_octets),
+            this.set_receive_buffer(config.receive_buffer_bytes),
         );
         Ok(this)
     }
@@ -238,24 +246,24 @@ impl Datagrams {
 
     /// Sets the size of the kernel's receive buffer, as far as the system allows. Datagrams that
     /// are already queued stay.
-    pub(crate) fn resize(&self, octets: usize) -> io::Result<()> {
-        system::set_receive_buffer(&self.socket, octets)
+    pub(crate) fn set_receive_buffer(&self, bytes: usize) -> io::Result<()> {
+        system::set_receive_buffer(&self.socket, bytes)
     }
 
     /// Sends one datagram to `target`, from `local` on a wildcard socket. Never blocks.
     pub(crate) fn send(
         &self,
-        octets: &[u8],
+        bytes: &[u8],
         target: SocketAddr,
-        local: Option<Local>,
+        local: Option<LocalAddress>,
     ) -> io::Result<usize> {
-        system::send(&self.socket, octets, target, local)
+        system::send(&self.socket, bytes, target, local)
     }
 }
 
 /// Returns how many datagrams the kernel has dropped from `sockets` because their buffer was full,
 /// or 0 if the system does not report it.
-pub(crate) fn kernel_drops(sockets: &[Arc<Datagrams>]) -> u64 {
+pub(crate) fn kernel_drops(sockets: &[Arc<DnsSocket>]) -> u64 {
     let inodes: Vec<u64> = sockets.iter().filter_map(|socket| socket.inode).collect();
     if inodes.is_empty() {
         return 0;
@@ -263,12 +271,12 @@ pub(crate) fn kernel_drops(sockets: &[Arc<Datagrams>]) -> u64 {
     ["/proc/net/udp", "/proc/net/udp6"]
         .iter()
         .filter_map(|path| std::fs::read_to_string(path).ok())
-        .map(|table| drops_in(&table, &inodes))
+        .map(|table| sum_drops(&table, &inodes))
         .sum()
 }
 
 /// Sums the last column of the lines whose tenth column is one of `inodes` (proc(5)).
-fn drops_in(table: &str, inodes: &[u64]) -> u64 {
+fn sum_drops(table: &str, inodes: &[u64]) -> u64 {
     let mut sum = 0;
     for line in table.lines().skip(1) {
         let mut columns = line.split_ascii_whitespace();
@@ -283,7 +291,7 @@ fn drops_in(table: &str, inodes: &[u64]) -> u64 {
     sum
 }
 
-impl Local {
+impl LocalAddress {
     /// Creates the address of a received IPv6 packet. The interface is retained only for link-local
     /// addresses; otherwise the route decides.
     #[cfg(target_os = "linux")]
@@ -307,7 +315,7 @@ pub(crate) mod system {
     };
     use socket2::Socket;
 
-    use super::Local;
+    use super::LocalAddress;
 
     /// The control message that sets a datagram's source address.
     #[derive(Clone, Copy, Debug)]
@@ -328,17 +336,17 @@ pub(crate) mod system {
         }
     }
 
-    impl From<Local> for PacketInfo {
-        fn from(local: Local) -> Self {
+    impl From<LocalAddress> for PacketInfo {
+        fn from(local: LocalAddress) -> Self {
             match local {
-                Local::V4(address) => Self::V4(libc::in_pktinfo {
+                LocalAddress::V4(address) => Self::V4(libc::in_pktinfo {
                     ipi_ifindex: 0,
                     ipi_spec_dst: libc::in_addr {
                         s_addr: u32::from_ne_bytes(address.octets()),
                     },
                     ipi_addr: libc::in_addr { s_addr: 0 },
                 }),
-                Local::V6(address, interface) => Self::V6(libc::in6_pktinfo {
+                LocalAddress::V6(address, interface) => Self::V6(libc::in6_pktinfo {
                     ipi6_addr: libc::in6_addr {
                         s6_addr: address.octets(),
                     },
@@ -350,7 +358,7 @@ pub(crate) mod system {
 
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
         let stamps = setsockopt(socket, sockopt::ReceiveTimestampns, &true);
-        super::optional("receive time stamps, by which DNS sheds overload", stamps);
+        super::warn_if_unsupported("receive time stamps, by which DNS sheds overload", stamps);
         if address.ip().is_unspecified() {
             if address.is_ipv6() {
                 setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;
@@ -362,9 +370,9 @@ pub(crate) mod system {
     }
 
     /// Only a privileged process may exceed the system's limit, so fall back to the capped option.
-    pub(super) fn set_receive_buffer(socket: &UdpSocket, octets: usize) -> io::Result<()> {
-        if setsockopt(socket, sockopt::RcvBufForce, &octets).is_err() {
-            setsockopt(socket, sockopt::RcvBuf, &octets)?;
+    pub(super) fn set_receive_buffer(socket: &UdpSocket, bytes: usize) -> io::Result<()> {
+        if setsockopt(socket, sockopt::RcvBufForce, &bytes).is_err() {
+            setsockopt(socket, sockopt::RcvBuf, &bytes)?;
         }
         Ok(())
     }
@@ -379,11 +387,11 @@ pub(crate) mod system {
 
     pub(super) fn send(
         socket: &UdpSocket,
-        octets: &[u8],
+        bytes: &[u8],
         target: SocketAddr,
-        local: Option<Local>,
+        local: Option<LocalAddress>,
     ) -> io::Result<usize> {
-        let slices = [IoSlice::new(octets)];
+        let slices = [IoSlice::new(bytes)];
         let target = SockaddrStorage::from(target);
         let info = local.map(PacketInfo::from);
         let info: Option<ControlMessage> = info.as_ref().map(PacketInfo::control_message);
@@ -407,7 +415,7 @@ mod system {
 
     use socket2::{SockRef, Socket};
 
-    use super::Local;
+    use super::LocalAddress;
 
     #[expect(
         clippy::unnecessary_wraps,
@@ -429,7 +437,7 @@ mod system {
         socket: &UdpSocket,
         octets: &[u8],
         target: SocketAddr,
-        _: Option<Local>,
+        _: Option<LocalAddress>,
     ) -> io::Result<usize> {
         socket.send_to(octets, target)
     }
@@ -448,13 +456,13 @@ mod tests {
     }
 
     #[test]
-    fn a_picked_port_is_the_same_for_all_addresses_and_transports() {
+    fn picked_port_is_shared_by_all_addresses_and_transports() {
         assert_one_port(&["127.0.0.1", "127.0.0.2"]);
     }
 
     #[test]
     #[ignore = "needs IPv6"]
-    fn a_picked_port_is_the_same_for_both_address_families() {
+    fn picked_port_is_shared_by_both_address_families() {
         assert_one_port(&["127.0.0.1", "127.0.0.2", "::1"]);
     }
 
@@ -464,15 +472,15 @@ mod tests {
         assert_ne!(port, 0);
         for address in &bound {
             assert_eq!(address.listener.local_addr().unwrap().port(), port);
-            assert_eq!(address.datagrams.len(), 2);
-            for datagrams in &address.datagrams {
-                assert_eq!(datagrams.socket().local_addr().unwrap(), address.address);
+            assert_eq!(address.udp_sockets.len(), 2);
+            for udp_sockets in &address.udp_sockets {
+                assert_eq!(udp_sockets.socket().local_addr().unwrap(), address.address);
             }
         }
     }
 
     #[test]
-    fn a_second_agent_fails_and_names_address_and_port() {
+    fn second_agent_fails_with_address_and_port() {
         let first = bind(&config(&["127.0.0.1"], 0), 1).unwrap();
         let port = first[0].address.port();
         let error = bind(&config(&["127.0.0.1"], port), 1).unwrap_err();
@@ -485,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_on_the_udp_port_alone_is_found() {
+    fn detects_program_that_holds_only_the_udp_port() {
         // Use a dedicated address: on 127.0.0.1 an unrelated TCP connection may have the same port.
         let other = UdpSocket::bind("127.0.0.97:0").unwrap();
         let port = other.local_addr().unwrap().port();
@@ -494,31 +502,31 @@ mod tests {
     }
 
     #[test]
-    fn drops_are_read_from_the_lines_of_the_own_sockets() {
+    fn drops_are_summed_for_own_sockets_only() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops\n\
             1: 0100007F:2198 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 41 2 0000000000000000 7\n\
             2: 0100007F:2198 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 42 2 0000000000000000 5\n\
             3: 0100007F:2199 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 43 2 0000000000000000 100\n";
-        assert_eq!(drops_in(table, &[41, 42]), 12);
+        assert_eq!(sum_drops(table, &[41, 42]), 12);
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_full_queue_shows_as_kernel_drops() {
+    fn full_queue_shows_as_kernel_drops() {
         let bound = bind(&config(&["127.0.0.1"], 0), 1).unwrap();
-        let datagrams = &bound[0].datagrams;
-        datagrams[0].resize(4_096).unwrap();
+        let udp_sockets = &bound[0].udp_sockets;
+        udp_sockets[0].set_receive_buffer(4_096).unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         for _ in 0..200 {
             client.send_to(&[0; 100], bound[0].address).unwrap();
         }
-        let mut octets = [0; 200];
+        let mut bytes = [0; 200];
         let mut queued = 0;
-        datagrams[0].socket().set_nonblocking(true).unwrap();
-        while datagrams[0].socket().recv(&mut octets).is_ok() {
+        udp_sockets[0].socket().set_nonblocking(true).unwrap();
+        while udp_sockets[0].socket().recv(&mut bytes).is_ok() {
             queued += 1;
         }
         assert!(queued < 200);
-        assert_eq!(kernel_drops(datagrams), 200 - queued);
+        assert_eq!(kernel_drops(udp_sockets), 200 - queued);
     }
 }

@@ -4,7 +4,7 @@
 //! [`Handler`] as for UDP. Later answers may overtake one that is waiting for a recursor
 //! (§6.2.1.1).
 //!
-//! **Invariants**: a connection buffers at most one incomplete query, and [`FLUSH_OCTETS`] plus one
+//! **Invariants**: a connection buffers at most one incomplete query, and [`FLUSH_BYTES`] plus one
 //! answer. A peer that stalls in either direction is disconnected within the limits of `Config`.
 
 use std::io;
@@ -23,39 +23,39 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
-use herald_base::conn_limit::{Clients, Place};
+use herald_base::conn_limit::{ConnectionLimiter, ConnectionPermit};
 use herald_base::log::OncePerAddress;
 use herald_base::task::Tasks;
 
 use super::config::TcpLimits;
-use super::counters::{Count, Counters, Row};
-use super::desk::Desks;
-use super::slow::{Return, Slow};
-use super::udp::batch::OCTETS_MAX;
+use super::handler_pool::HandlerPool;
+use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
+use super::slow_path::{ReplyTarget, SlowPath};
+use super::udp::batch::MAX_MESSAGE_BYTES;
 use crate::handler::{Handler, ReceivedQuery, Reply, Transport};
 use crate::wire::encode::rtype;
-use crate::wire::question::HEADER_OCTETS;
+use crate::wire::question::HEADER_BYTES;
 
 /// Buffered answers are flushed when they reach this size, or when no further query is ready.
-const FLUSH_OCTETS: usize = 16 * 1024;
+const FLUSH_BYTES: usize = 16 * 1024;
 
 /// Bytes to read at a time, enough for many typical queries.
-const READ_OCTETS: usize = 2 * 1024;
+const READ_BYTES: usize = 2 * 1024;
 
 /// Maximum time for which a query delays the ones after it. A static alias may wait for a recursor.
 const IN_ORDER_WAIT: Duration = Duration::from_millis(250);
 
 /// Delay after a failed accept, which gives others time to free file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The state shared by all connections.
 pub(crate) struct Server<H> {
-    desks: Arc<Desks<H>>,
+    handlers: Arc<HandlerPool<H>>,
     limits: TcpLimits,
-    clients: Arc<Clients>,
-    refusal_log: OncePerAddress,
-    slow: Slow,
-    counters: Arc<Counters>,
+    clients: Arc<ConnectionLimiter>,
+    rejection_log: OncePerAddress,
+    slow_path: SlowPath,
+    metrics: Arc<DnsMetrics>,
     stopping: CancellationToken,
 }
 
@@ -72,7 +72,7 @@ struct Connection<H> {
 }
 
 /// What the connection does after the handler has seen a query.
-enum Next {
+enum NextStep {
     /// The message was not a query.
     Nothing,
     Answered,
@@ -101,19 +101,19 @@ impl<H: Handler> Server<H> {
     /// Creates a server that answers with `handlers`.
     pub(crate) fn new(
         limits: TcpLimits,
-        desks: Arc<Desks<H>>,
-        slow: Slow,
-        counters: Arc<Counters>,
+        handlers: Arc<HandlerPool<H>>,
+        slow_path: SlowPath,
+        metrics: Arc<DnsMetrics>,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let of_client_max = AtomicUsize::new(limits.client_connections_max);
+        let max_per_client = AtomicUsize::new(limits.max_client_connections);
         Arc::new(Self {
-            desks,
-            clients: Clients::new(limits.connections_max, Arc::new(of_client_max)),
-            refusal_log: OncePerAddress::default(),
+            handlers,
+            clients: ConnectionLimiter::new(limits.max_connections, Arc::new(max_per_client)),
+            rejection_log: OncePerAddress::default(),
             limits,
-            slow,
-            counters,
+            slow_path,
+            metrics,
             stopping: tasks.stopping(),
         })
     }
@@ -124,18 +124,18 @@ impl<H: Handler> Server<H> {
             match listener.accept().await {
                 Ok((stream, peer)) => self.admit(stream, peer, &tasks),
                 Err(error) => {
-                    self.counters.accept_errors.inc();
+                    self.metrics.accept_errors.inc();
                     tracing::warn!(%error, "cannot accept DNS connections");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
     }
 
     fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
-        let Ok(place) = self.clients.enter(peer.ip()) else {
-            self.counters.turned_away.inc();
-            if self.refusal_log.is_due(peer.ip()) {
+        let Ok(permit) = self.clients.try_acquire(peer.ip()) else {
+            self.metrics.tcp_rejected.inc();
+            if self.rejection_log.should_log(peer.ip()) {
                 tracing::warn!(client = %peer.ip(), "rejected a DNS connection: too many are open");
             }
             return;
@@ -149,14 +149,14 @@ impl<H: Handler> Server<H> {
             pending: FuturesUnordered::new(),
         };
         // The connection watches the stop signal itself, and finishes the answers in flight.
-        tasks.spawn_draining(connection.run(place));
+        tasks.spawn_draining(connection.run(permit));
     }
 }
 
 impl<H: Handler> Connection<H> {
-    async fn run(mut self, _place: Place) {
+    async fn run(mut self, _permit: ConnectionPermit) {
         let server = Arc::clone(&self.server);
-        server.counters.connections.inc();
+        server.metrics.connections.inc();
         // Answers are written whole, so Nagle's algorithm would only add delay.
         let _ = self.stream.set_nodelay(true);
         let Err(closed) = self.serve().await;
@@ -171,43 +171,43 @@ impl<H: Handler> Connection<H> {
             }
         }
         tracing::trace!(peer = %self.peer, %closed, "DNS connection closed");
-        server.counters.connections.dec();
+        server.metrics.connections.dec();
     }
 
     async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let limits = self.server.limits.clone();
         // When the connection counts as idle for too long.
-        let mut until = clock::now() + limits.first_octet;
+        let mut deadline = clock::now() + limits.first_byte_timeout;
         loop {
-            self.read(until).await?;
-            let mut whole = clock::now() + limits.message;
+            self.read(deadline).await?;
+            let mut message_deadline = clock::now() + limits.message_timeout;
             // A partial message must be completed by `message_deadline`. An idle connection holds
             // no buffer.
             while !self.incoming.is_empty() {
                 let before = self.incoming.len();
-                if self.answer_complete().await? {
-                    until = clock::now() + limits.idle;
+                if self.answer_buffered().await? {
+                    deadline = clock::now() + limits.idle_timeout;
                 }
                 if self.incoming.len() < before {
                     // The remainder belongs to a later message, which gets its own deadline.
-                    whole = clock::now() + limits.message;
+                    message_deadline = clock::now() + limits.message_timeout;
                 }
                 if self.incoming.is_empty() {
                     break;
                 }
-                self.read(whole).await?;
+                self.read(message_deadline).await?;
             }
             self.incoming = Vec::new();
         }
     }
 
     /// Reads some bytes, and meanwhile sends any pending answers that complete.
-    async fn read(&mut self, until: Instant) -> Result<(), CloseReason> {
-        let missing = missing(&self.incoming).max(1);
+    async fn read(&mut self, deadline: Instant) -> Result<(), CloseReason> {
+        let missing = missing_bytes(&self.incoming).max(1);
         self.incoming
-            .reserve(missing.clamp(READ_OCTETS, OCTETS_MAX));
+            .reserve(missing.clamp(READ_BYTES, MAX_MESSAGE_BYTES));
         loop {
-            let read = timeout_at(until, self.stream.read_buf(&mut self.incoming));
+            let read = timeout_at(deadline, self.stream.read_buf(&mut self.incoming));
             let (answer, start) = tokio::select! {
                 biased;
                 () = self.server.stopping.cancelled() => return Err(CloseReason::Stopping),
@@ -226,27 +226,27 @@ impl<H: Handler> Connection<H> {
 
     /// Answers every complete message in the buffer and retains the rest. Returns whether any was
     /// answered.
-    async fn answer_complete(&mut self) -> Result<bool, CloseReason> {
+    async fn answer_buffered(&mut self) -> Result<bool, CloseReason> {
         let mut answered = false;
-        let mut at = 0;
+        let mut offset = 0;
         let outcome = loop {
-            let rest = self.incoming.get(at..).unwrap_or_default();
-            let Some(query) = message(rest) else {
+            let rest = self.incoming.get(offset..).unwrap_or_default();
+            let Some(query) = first_message(rest) else {
                 break Ok(());
             };
             let length = query.len();
-            if length < HEADER_OCTETS {
+            if length < HEADER_BYTES {
                 break Err(CloseReason::Runt(length));
             }
-            let range = at + 2..at + 2 + length;
-            at = range.end;
+            let range = offset + 2..offset + 2 + length;
+            offset = range.end;
             answered |= self.answer(range).await?;
-            if self.outgoing.len() >= FLUSH_OCTETS {
+            if self.outgoing.len() >= FLUSH_BYTES {
                 self.flush().await?;
             }
         };
         // Send the answers so far, even if a bad message closes the connection.
-        self.incoming.drain(..at);
+        self.incoming.drain(..offset);
         self.flush().await?;
         outcome.map(|()| answered)
     }
@@ -254,7 +254,7 @@ impl<H: Handler> Connection<H> {
     /// Answers the query at `range` of `incoming`. Returns whether it has or will get an answer.
     async fn answer(&mut self, range: std::ops::Range<usize>) -> Result<bool, CloseReason> {
         let server = Arc::clone(&self.server);
-        let row = &server.counters.tcp;
+        let row = &server.metrics.tcp;
         let start = clock::now();
         row.received.add_shared(1);
         let query = self.incoming.get(range).unwrap_or_default();
@@ -263,50 +263,50 @@ impl<H: Handler> Connection<H> {
             transport: Transport::Tcp,
             source: self.peer,
         };
-        let next = server.desks.with(query, |handler, buffer| {
+        let next = server.handlers.with_handler(query, |handler, buffer| {
             let reply = handler.handle(&received, buffer);
-            let asked = handler.asked();
-            row.asked(asked, Count::add_shared);
-            let octets = match reply {
-                Reply::Send(octets) => octets,
+            let summary = handler.summary();
+            row.record_query(summary, RowCounter::add_shared);
+            let bytes = match reply {
+                Reply::Send(bytes) => bytes,
                 Reply::Drop => {
                     row.dropped.add_shared(1);
-                    return Next::Nothing;
+                    return NextStep::Nothing;
                 }
-                Reply::Transfer => return Next::Transfer(query.to_vec()),
+                Reply::Transfer => return NextStep::Transfer(query.to_vec()),
                 Reply::Slow | Reply::Forward | Reply::Alias { .. } => {
                     row.slow.add_shared(1);
                     let (sender, answer) = oneshot::channel();
                     match server
-                        .slow
-                        .hand_over(reply, &received, buffer, || Return::Connection(sender))
+                        .slow_path
+                        .submit(reply, &received, buffer, || ReplyTarget::Connection(sender))
                     {
                         // A client agent learns only on the slow path that a reverse name is unknown.
-                        0 if reply == Reply::Slow && asked.qtype != Some(rtype::PTR) => {
-                            return Next::Wait(answer);
+                        0 if reply == Reply::Slow && summary.qtype != Some(rtype::PTR) => {
+                            return NextStep::Wait(answer);
                         }
-                        0 => return Next::Defer(answer),
-                        octets => octets,
+                        0 => return NextStep::Defer(answer),
+                        bytes => bytes,
                     }
                 }
             };
             push(
                 &mut self.outgoing,
-                buffer.get(..octets).unwrap_or_default(),
+                buffer.get(..bytes).unwrap_or_default(),
                 row,
                 start,
             );
-            Next::Answered
+            NextStep::Answered
         });
         match next {
-            Next::Nothing => return Ok(false),
-            Next::Transfer(query) => self.transfer(&query, &received, start).await?,
-            Next::Answered => {}
-            Next::Wait(mut answer) => match timeout(IN_ORDER_WAIT, &mut answer).await {
+            NextStep::Nothing => return Ok(false),
+            NextStep::Transfer(query) => self.transfer(&query, &received, start).await?,
+            NextStep::Answered => {}
+            NextStep::Wait(mut answer) => match timeout(IN_ORDER_WAIT, &mut answer).await {
                 Ok(answer) => self.push(answer.ok().as_deref(), start),
                 Err(_) => self.defer(answer, start),
             },
-            Next::Defer(answer) => self.defer(answer, start),
+            NextStep::Defer(answer) => self.defer(answer, start),
         }
         Ok(true)
     }
@@ -327,7 +327,7 @@ impl<H: Handler> Connection<H> {
     ) -> Result<(), CloseReason> {
         let server = Arc::clone(&self.server);
         let send = async {
-            let mut messages = server.slow.help.transfer(query, received).await;
+            let mut messages = server.slow_path.sources.transfer(query, received).await;
             self.push(messages.recv().await.as_deref(), start);
             self.flush().await?;
             while let Some(message) = messages.recv().await {
@@ -346,7 +346,7 @@ impl<H: Handler> Connection<H> {
     /// Appends the slow path's answer to a query that arrived at `start`.
     fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
         if let Some(answer) = answer {
-            push(&mut self.outgoing, answer, &self.server.counters.tcp, start);
+            push(&mut self.outgoing, answer, &self.server.metrics.tcp, start);
         }
     }
 
@@ -355,7 +355,7 @@ impl<H: Handler> Connection<H> {
             return Ok(());
         }
         let write = self.stream.write_all(&self.outgoing);
-        let written = timeout(self.server.limits.write, write).await;
+        let written = timeout(self.server.limits.write_timeout, write).await;
         written.map_err(|_| CloseReason::Stalled)??;
         self.outgoing = Vec::new();
         Ok(())
@@ -363,23 +363,23 @@ impl<H: Handler> Connection<H> {
 }
 
 /// Returns the first message in the buffer, if it is complete.
-fn message(octets: &[u8]) -> Option<&[u8]> {
-    let (length, rest) = octets.split_first_chunk()?;
+fn first_message(bytes: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = bytes.split_first_chunk()?;
     rest.get(..usize::from(u16::from_be_bytes(*length)))
 }
 
 /// Returns how many more bytes the first message needs.
-fn missing(octets: &[u8]) -> usize {
-    match octets.split_first_chunk() {
+fn missing_bytes(bytes: &[u8]) -> usize {
+    match bytes.split_first_chunk() {
         Some((length, rest)) => usize::from(u16::from_be_bytes(*length)).saturating_sub(rest.len()),
-        None => 2 - octets.len(),
+        None => 2 - bytes.len(),
     }
 }
 
 /// Appends an answer and records it in the metrics.
-fn push(outgoing: &mut Vec<u8>, answer: &[u8], row: &Row, start: Instant) {
+fn push(outgoing: &mut Vec<u8>, answer: &[u8], row: &MetricsRow, start: Instant) {
     frame(outgoing, answer);
-    row.answer(answer, clock::now() - start, Count::add_shared);
+    row.record_answer(answer, clock::now() - start, RowCounter::add_shared);
 }
 
 /// Appends a message with its length prefix.

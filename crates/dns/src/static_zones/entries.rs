@@ -3,11 +3,11 @@
 //! This module handles lines, comments, parentheses and quotes. `records` interprets the words.
 
 /// Maximum line length. No record needs more than a few hundred bytes.
-const LINE_OCTETS_MAX: usize = 4_095;
+const MAX_LINE_BYTES: usize = 4_095;
 
 /// Why a file is not a valid zone.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct ZoneFileError {
     /// The offending line, counted from 1, or `None` if the error concerns the whole file.
     pub(super) line: Option<usize>,
     pub(super) reason: String,
@@ -23,7 +23,7 @@ pub(super) struct Entry<'a> {
     pub(super) words: Vec<&'a str>,
 }
 
-impl Refusal {
+impl ZoneFileError {
     /// Creates an error for one line.
     pub(super) fn at(line: usize, reason: impl Into<String>) -> Self {
         Self {
@@ -33,7 +33,7 @@ impl Refusal {
     }
 
     /// Creates an error for the whole file.
-    pub(super) fn of_file(reason: impl Into<String>) -> Self {
+    pub(super) fn whole_file(reason: impl Into<String>) -> Self {
         Self {
             line: None,
             reason: reason.into(),
@@ -45,9 +45,9 @@ impl Refusal {
 /// entry's line.
 pub(super) fn for_each(
     file: &[u8],
-    mut take: impl FnMut(&Entry<'_>) -> Result<(), String>,
-) -> Result<(), Refusal> {
-    let unclosed = |line| Refusal::at(line, "\"(\" is not closed");
+    mut visit: impl FnMut(&Entry<'_>) -> Result<(), String>,
+) -> Result<(), ZoneFileError> {
+    let unclosed = |line| ZoneFileError::at(line, "\"(\" is not closed");
     let mut entry = Entry {
         line: 0,
         is_indented: false,
@@ -55,36 +55,38 @@ pub(super) fn for_each(
     };
     // The line of the open parenthesis, if any. The entry continues until it is closed.
     let mut open = None;
-    for (octets, line) in file.split(|octet| *octet == b'\n').zip(1..) {
-        let mut rest = text_of(octets, line)?;
+    for (bytes, line) in file.split(|byte| *byte == b'\n').zip(1..) {
+        let mut rest = decode_line(bytes, line)?;
         if open.is_none() {
             entry.line = line;
             entry.is_indented = rest.starts_with(char::is_whitespace);
             entry.words.clear();
         }
-        while let Some(word) = next_word(&mut rest).map_err(|reason| Refusal::at(line, reason))? {
+        while let Some(word) =
+            next_word(&mut rest).map_err(|reason| ZoneFileError::at(line, reason))?
+        {
             match (word, open) {
                 ("(", None) => open = Some(line),
                 ("(", Some(earlier)) => return Err(unclosed(earlier)),
                 (")", Some(_)) => open = None,
-                (")", None) => return Err(Refusal::at(line, "\")\" closes nothing")),
+                (")", None) => return Err(ZoneFileError::at(line, "\")\" closes nothing")),
                 _ => entry.words.push(word),
             }
         }
         if open.is_none() && !entry.words.is_empty() {
-            take(&entry).map_err(|reason| Refusal::at(entry.line, reason))?;
+            visit(&entry).map_err(|reason| ZoneFileError::at(entry.line, reason))?;
         }
     }
     open.map_or(Ok(()), |line| Err(unclosed(line)))
 }
 
-fn text_of(octets: &[u8], line: usize) -> Result<&str, Refusal> {
-    let length = octets.len();
-    if length > LINE_OCTETS_MAX {
-        let reason = format!("line {line} has {length} octets, at most {LINE_OCTETS_MAX} are read");
-        return Err(Refusal::at(line, reason));
+fn decode_line(bytes: &[u8], line: usize) -> Result<&str, ZoneFileError> {
+    let length = bytes.len();
+    if length > MAX_LINE_BYTES {
+        let reason = format!("line {line} has {length} octets, at most {MAX_LINE_BYTES} are read");
+        return Err(ZoneFileError::at(line, reason));
     }
-    str::from_utf8(octets).map_err(|_| Refusal::at(line, "the line is not UTF-8"))
+    str::from_utf8(bytes).map_err(|_| ZoneFileError::at(line, "the line is not UTF-8"))
 }
 
 /// Takes a word or a parenthesis from the front of `rest`. A comment ends the line.
@@ -109,12 +111,12 @@ fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
 /// Returns the length of the quoted word at the front of `text`, including both quotes.
 fn quoted_length(text: &str) -> Result<usize, &'static str> {
     let mut is_escaped = false;
-    for (at, octet) in text.bytes().enumerate().skip(1) {
-        match (octet, is_escaped) {
+    for (at, byte) in text.bytes().enumerate().skip(1) {
+        match (byte, is_escaped) {
             (b'"', false) => return Ok(at + 1),
             // hickory decodes these differently from RFC 1035 §5.1.
             (b'0'..=b'9', true) => return Err("an escape of the form \\DDD is not supported"),
-            _ => is_escaped = octet == b'\\' && !is_escaped,
+            _ => is_escaped = byte == b'\\' && !is_escaped,
         }
     }
     Err("a quote is not closed on its line")

@@ -16,9 +16,9 @@ use hickory_proto::op::{Edns, Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 
 use super::handler::{ReceivedQuery, Reply};
-use crate::config::settings::{Home, Settings};
+use crate::config::settings::{Settings, ZoneMatch};
 use crate::wire::response;
-use entries::Refusal;
+use entries::ZoneFileError;
 use zone::Zone;
 
 mod entries;
@@ -31,7 +31,7 @@ mod zone;
 const EXTENSION: &str = "zone";
 
 /// Maximum size of a zone file.
-const FILE_OCTETS_MAX: u64 = 64 * 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The loaded zones. Clones share them.
 #[derive(Clone, derive_more::Debug, Default)]
@@ -56,7 +56,7 @@ pub enum ZonesError {
     /// A file is not a valid zone.
     #[error("bad zone file {path}{line}: {reason}", path = .path.display(),
         line = .line.map(|line| format!(":{line}")).unwrap_or_default())]
-    Bad {
+    Invalid {
         /// The file.
         path: PathBuf,
         /// The offending line, counted from 1, or `None` if the error concerns the whole file.
@@ -80,8 +80,8 @@ impl StaticZones {
     /// It names the file, line and reason.
     pub fn load(directory: &Path) -> Result<Self, ZonesError> {
         let mut paths = Vec::new();
-        for entry in std::fs::read_dir(directory).map_err(unreadable(directory))? {
-            let path = entry.map_err(unreadable(directory))?.path();
+        for entry in std::fs::read_dir(directory).map_err(read_error(directory))? {
+            let path = entry.map_err(read_error(directory))?.path();
             if path
                 .extension()
                 .is_some_and(|extension| extension == EXTENSION)
@@ -93,7 +93,7 @@ impl StaticZones {
         let mut zones = HashMap::new();
         let mut origins = Vec::new();
         for path in paths {
-            let (origin, zone) = read(&path)?;
+            let (origin, zone) = load_file(&path)?;
             origins.push(origin.to_ascii());
             zones.insert(origin, zone);
         }
@@ -123,7 +123,10 @@ impl StaticZones {
         let (parsed, client) = (Message::from_vec(query).ok()?, received.source.ip());
         let question = parsed.queries.first()?;
         // The catalog's domain may lie within a static zone.
-        if !matches!(response::home(&question.name, settings), Home::Slow) {
+        if !matches!(
+            response::match_zone(&question.name, settings),
+            ZoneMatch::Static
+        ) {
             return None;
         }
         let found = self.lookup(question)?;
@@ -135,19 +138,19 @@ impl StaticZones {
             return Some((Reply::Forward, query.to_vec()));
         }
         let is_alias = response::has_type(&found.answers, RecordType::CNAME);
-        let answer = response::to_query(&parsed, found, client, settings);
+        let answer = response::for_query(&parsed, found, client, settings);
         let accepted = parsed.edns.as_ref().map(Edns::max_payload);
-        let octets_max = received.answer_max(accepted, settings);
+        let max_bytes = received.max_answer_bytes(accepted, settings);
         if is_alias && response::follows_aliases(question.query_type) {
             let bytes = answer.to_vec().ok()?;
             let step = Reply::Alias {
-                octets: bytes.len().try_into().ok()?,
-                octets_max,
+                length: bytes.len().try_into().ok()?,
+                max_bytes,
                 has_edns: accepted.is_some(),
             };
             return Some((step, bytes));
         }
-        let bytes = response::encode(answer, octets_max, true, settings)?;
+        let bytes = response::encode(answer, max_bytes, true, settings)?;
         Some((Reply::Send(bytes.len()), bytes))
     }
 
@@ -164,20 +167,22 @@ impl StaticZones {
 }
 
 /// Loads the zone file at `path`, whose name gives the origin.
-fn read(path: &Path) -> Result<(Name, Zone), ZonesError> {
-    let bad = |Refusal { line, reason }| ZonesError::Bad {
+fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
+    let invalid = |ZoneFileError { line, reason }| ZonesError::Invalid {
         path: path.to_owned(),
         line,
         reason,
     };
-    let octets = std::fs::metadata(path).map_err(unreadable(path))?.len();
-    if octets > FILE_OCTETS_MAX {
-        let reason = format!("{octets} octets long, at most {FILE_OCTETS_MAX} are read");
-        return Err(bad(Refusal::of_file(reason)));
+    let size = std::fs::metadata(path).map_err(read_error(path))?.len();
+    if size > MAX_FILE_BYTES {
+        let reason = format!("{size} octets long, at most {MAX_FILE_BYTES} are read");
+        return Err(invalid(ZoneFileError::whole_file(reason)));
     }
-    let origin = origin_of(path).map_err(Refusal::of_file).map_err(bad)?;
-    let file = std::fs::read(path).map_err(unreadable(path))?;
-    let zone = records::read(&origin, &file).map_err(bad)?;
+    let origin = origin_of(path)
+        .map_err(ZoneFileError::whole_file)
+        .map_err(invalid)?;
+    let file = std::fs::read(path).map_err(read_error(path))?;
+    let zone = records::parse_zone(&origin, &file).map_err(invalid)?;
     Ok((origin, zone))
 }
 
@@ -191,7 +196,7 @@ fn origin_of(path: &Path) -> Result<Name, String> {
     Ok(origin)
 }
 
-fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ZonesError {
+fn read_error(path: &Path) -> impl FnOnce(io::Error) -> ZonesError {
     let path = path.to_owned();
     move |source| ZonesError::Read { path, source }
 }

@@ -15,7 +15,7 @@ use hickory_proto::serialize::txt::{ParseError, Parser, parse_ttl};
 use hickory_server::store::in_memory::InMemoryZoneHandler;
 use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
 
-use super::entries::{self, Entry, Refusal};
+use super::entries::{self, Entry, ZoneFileError};
 use super::zone::Zone;
 
 /// The error for a first record that starts with whitespace.
@@ -25,8 +25,8 @@ pub(super) const NO_NAME: &str = "the first record has no name: its line begins 
 pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before it";
 
 /// Parses `file` as the zone `apex`.
-pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
-    let mut reader = Reader {
+pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError> {
+    let mut reader = ZoneBuilder {
         zone: InMemoryZoneHandler::empty(apex.clone(), ZoneType::Primary, AxfrPolicy::Deny),
         apex,
         origin: apex.clone(),
@@ -35,13 +35,13 @@ pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
     };
     entries::for_each(file, |entry| {
         // hickory has panicked on bad input before.
-        catch_unwind(AssertUnwindSafe(|| reader.take(entry)))
+        catch_unwind(AssertUnwindSafe(|| reader.add_entry(entry)))
             .unwrap_or_else(|_| Err("the parser failed on it".to_owned()))
     })?;
     let soa = RrKey::new(apex.into(), RecordType::SOA);
     if !reader.zone.records_get_mut().contains_key(&soa) {
         let reason = format!("an SOA record must be present at {apex}");
-        return Err(Refusal::of_file(reason));
+        return Err(ZoneFileError::whole_file(reason));
     }
     // hickory's own lookup deviates from the RFCs for wildcards, delegations and negative answers.
     let sets = reader.zone.records_get_mut().values();
@@ -50,7 +50,7 @@ pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
 }
 
 /// The zone so far, and what the next entry inherits.
-struct Reader<'a> {
+struct ZoneBuilder<'a> {
     zone: InMemoryZoneHandler,
     apex: &'a Name,
     /// The origin that is appended to relative names.
@@ -60,16 +60,20 @@ struct Reader<'a> {
     previous: Option<(Name, u32)>,
 }
 
-impl Reader<'_> {
-    fn take(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+impl ZoneBuilder<'_> {
+    fn add_entry(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         let (name, rest) = match entry.words.as_slice() {
-            [first, values @ ..] if first.starts_with('$') => return self.direct(first, values),
+            [first, values @ ..] if first.starts_with('$') => {
+                return self.apply_directive(first, values);
+            }
             ["@", rest @ ..] if !entry.is_indented => (self.origin.clone(), rest),
-            [first, rest @ ..] if !entry.is_indented => (name(first, Some(&self.origin))?, rest),
+            [first, rest @ ..] if !entry.is_indented => {
+                (parse_name(first, Some(&self.origin))?, rest)
+            }
             rest => (self.previous.as_ref().ok_or(NO_NAME)?.0.clone(), rest),
         };
-        let (ttl, record_type, fields) = ttl_and_type(rest)?;
-        let data = data(record_type, fields, &self.origin)?;
+        let (ttl, record_type, fields) = parse_ttl_and_type(rest)?;
+        let data = parse_rdata(record_type, fields, &self.origin)?;
         // A missing TTL defaults to $TTL (RFC 2308 §4), or else to the previous one
         // (RFC 1035 §5.1).
         let last_ttl = self.previous.as_ref().map(|(_, ttl)| *ttl);
@@ -79,9 +83,9 @@ impl Reader<'_> {
     }
 
     /// Applies a directive.
-    fn direct(&mut self, directive: &str, values: &[&str]) -> Result<(), String> {
+    fn apply_directive(&mut self, directive: &str, values: &[&str]) -> Result<(), String> {
         match (directive.to_ascii_uppercase().as_str(), values) {
-            ("$ORIGIN", [value]) => self.origin = name(value, None)?,
+            ("$ORIGIN", [value]) => self.origin = parse_name(value, None)?,
             ("$TTL", [value]) => {
                 let ttl = parse_ttl(value).map_err(|_| format!("{value:?} is not a TTL"))?;
                 self.default_ttl = Some(ttl);
@@ -103,11 +107,11 @@ impl Reader<'_> {
         }
         let key = RrKey::new((&name).into(), record_type);
         if let Some(set) = self.zone.records_get_mut().get(&key) {
-            let is_copy = set
+            let is_duplicate = set
                 .records_without_rrsigs()
                 .any(|it| it.data == record.data);
             match record_type {
-                _ if is_copy && record_type != RecordType::SOA => return Ok(()),
+                _ if is_duplicate && record_type != RecordType::SOA => return Ok(()),
                 // A name may have only one of these, and hickory would silently drop the other.
                 RecordType::SOA | RecordType::CNAME => {
                     return Err(format!("{name} has a second {record_type} record"));
@@ -123,7 +127,7 @@ impl Reader<'_> {
     }
 }
 
-fn name(word: &str, origin: Option<&Name>) -> Result<Name, String> {
+fn parse_name(word: &str, origin: Option<&Name>) -> Result<Name, String> {
     let mut name =
         Name::parse(word, origin).map_err(|_| format!("{word:?} is not a domain name"))?;
     name.set_fqdn(true);
@@ -131,7 +135,7 @@ fn name(word: &str, origin: Option<&Name>) -> Result<Name, String> {
 }
 
 /// Parses the words between a record's name and its data, and also returns the data fields.
-fn ttl_and_type<'a>(
+fn parse_ttl_and_type<'a>(
     mut words: &'a [&'a str],
 ) -> Result<(Option<u32>, RecordType, &'a [&'a str]), String> {
     let mut ttl = None;
@@ -156,7 +160,7 @@ fn ttl_and_type<'a>(
 }
 
 /// Parses the data of one record with hickory.
-fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData, String> {
+fn parse_rdata(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData, String> {
     let bad = |reason: String| format!("bad {record_type} record {:?}: {reason}", fields.join(" "));
     // hickory parses this draft type, which no resolver supports.
     if record_type == RecordType::ANAME {
@@ -165,7 +169,7 @@ fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData
     if fields.is_empty() {
         return Err(format!("the {record_type} record has no data"));
     }
-    if let Some(extra) = fields_max(record_type).and_then(|count| fields.get(count)) {
+    if let Some(extra) = max_fields(record_type).and_then(|count| fields.get(count)) {
         return Err(bad(format!("{extra:?} is one field too many")));
     }
     let mut line = format!("@ 0 {record_type}");
@@ -182,7 +186,7 @@ fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData
         }
     }
     let parsed = Parser::new(line, None, Some(origin.clone())).parse();
-    let (_, sets) = parsed.map_err(|error| bad(reason(&error)))?;
+    let (_, sets) = parsed.map_err(|error| bad(describe_error(&error)))?;
     let record = sets
         .values()
         .find_map(|set| set.records_without_rrsigs().next());
@@ -199,7 +203,7 @@ fn has_names(record_type: RecordType) -> bool {
 }
 
 /// Returns the number of fields of the types for which hickory ignores extra ones.
-fn fields_max(record_type: RecordType) -> Option<usize> {
+fn max_fields(record_type: RecordType) -> Option<usize> {
     use RecordType as Type;
     match record_type {
         Type::A | Type::AAAA | Type::CNAME | Type::NS | Type::PTR => Some(1),
@@ -213,7 +217,7 @@ fn fields_max(record_type: RecordType) -> Option<usize> {
 }
 
 /// Formats a hickory error for an operator.
-fn reason(error: &ParseError) -> String {
+fn describe_error(error: &ParseError) -> String {
     match error {
         ParseError::MissingToken(field) => format!("{field} is missing"),
         ParseError::ParseTime(word) => format!("{word:?} is not a number of 32 bits"),

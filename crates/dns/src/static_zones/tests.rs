@@ -10,17 +10,17 @@ use super::*;
 /// Lines 1 to 3 of most files here.
 const HEAD: &str = "$TTL 60\n@ IN SOA ns host 1 2 3 4 5\nwww IN A 192.0.2.1\n";
 
-fn read(octets: &[u8]) -> Result<Zone, Refusal> {
-    records::read(&Name::from_str("example.").unwrap(), octets)
+fn read(bytes: &[u8]) -> Result<Zone, ZoneFileError> {
+    records::parse_zone(&Name::from_str("example.").unwrap(), bytes)
 }
 
 /// Asserts that each text, appended to [`HEAD`], is rejected with the given line and reason.
-fn assert_refused(cases: &[(&str, usize, &str)]) {
+fn assert_rejected(cases: &[(&str, usize, &str)]) {
     for (text, line, reason) in cases {
         let file = format!("{HEAD}{text}\nlast IN TXT \"fine\"\n");
-        let refusal = read(file.as_bytes()).expect_err(text);
-        assert_eq!(refusal.line, Some(*line), "{text}: {refusal:?}");
-        assert!(refusal.reason.contains(reason), "{text}: {refusal:?}");
+        let error = read(file.as_bytes()).expect_err(text);
+        assert_eq!(error.line, Some(*line), "{text}: {error:?}");
+        assert!(error.reason.contains(reason), "{text}: {error:?}");
     }
 }
 
@@ -35,7 +35,7 @@ fn records_of(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_error_has_path_line_and_reason() {
+fn error_has_path_line_and_reason() {
     let directory = std::env::temp_dir().join(format!("herald-zone-{}", uuid::Uuid::new_v4()));
     std::fs::create_dir(&directory).unwrap();
     let path = directory.join("example.zone");
@@ -54,7 +54,7 @@ fn the_error_has_path_line_and_reason() {
 
 #[test]
 fn bad_records_name_their_line() {
-    assert_refused(&[
+    assert_rejected(&[
         ("a A 192.0.2.256", 4, "bad A record \"192.0.2.256\": "),
         ("\n; note\r\n\r\na MX ten mail", 7, "bad MX record"),
         ("a MX 10", 4, "exchange is missing"),
@@ -65,15 +65,18 @@ fn bad_records_name_their_line() {
         ("a ANAME b", 4, "ANAME is not supported"),
         ("a..b A 192.0.2.1", 4, "\"a..b\" is not a domain name"),
     ]);
-    let refusal = |text: &str| read(text.as_bytes()).err().unwrap();
-    assert_eq!(refusal("\n@ A 192.0.2.1"), Refusal::at(2, records::NO_TTL));
-    let nameless = refusal(" 60 A 192.0.2.1");
-    assert_eq!(nameless, Refusal::at(1, records::NO_NAME));
+    let error = |text: &str| read(text.as_bytes()).err().unwrap();
+    assert_eq!(
+        error("\n@ A 192.0.2.1"),
+        ZoneFileError::at(2, records::NO_TTL)
+    );
+    let nameless = error(" 60 A 192.0.2.1");
+    assert_eq!(nameless, ZoneFileError::at(1, records::NO_NAME));
 }
 
 #[test]
 fn bad_directives_name_their_line() {
-    assert_refused(&[
+    assert_rejected(&[
         ("$GENERATE 1-2 a$ A 192.0.2.$", 4, "unknown directive"),
         ("$TTL soon", 4, "\"soon\" is not a TTL"),
         ("$TTL", 4, "$TTL takes one value"),
@@ -86,8 +89,8 @@ fn bad_directives_name_their_line() {
 }
 
 #[test]
-fn an_unclosed_parenthesis_or_quote_names_the_line_that_opens_it() {
-    assert_refused(&[
+fn unclosed_parenthesis_or_quote_names_its_opening_line() {
+    assert_rejected(&[
         ("a TXT ( one\n two", 4, "\"(\" is not closed"),
         ("a TXT ( one\nb TXT ( two )", 4, "\"(\" is not closed"),
         ("a TXT one )", 4, "\")\" closes nothing"),
@@ -97,16 +100,16 @@ fn an_unclosed_parenthesis_or_quote_names_the_line_that_opens_it() {
 }
 
 #[test]
-fn a_record_over_several_lines_names_its_first() {
-    assert_refused(&[
+fn multi_line_record_names_its_first_line() {
+    assert_rejected(&[
         ("a SRV ( 1 ; (\n 2\n port\n www )", 4, "bad SRV record"),
         ("a TXT ( \")\" ; \"\n two )\nb A x", 6, "bad A record"),
     ]);
 }
 
 #[test]
-fn a_record_that_does_not_fit_the_zone_names_its_line() {
-    assert_refused(&[
+fn record_that_conflicts_with_the_zone_names_its_line() {
+    assert_rejected(&[
         ("a.other. A 192.0.2.1", 4, "a.other. is outside the zone"),
         ("$ORIGIN other.\na A 192.0.2.1", 5, "outside the zone"),
         ("WWW CNAME a", 4, "has a CNAME beside other data"),
@@ -118,8 +121,8 @@ fn a_record_that_does_not_fit_the_zone_names_its_line() {
 }
 
 #[test]
-fn nothing_is_dropped_in_silence() {
-    assert_refused(&[
+fn nothing_is_silently_dropped() {
+    assert_rejected(&[
         ("a", 4, "has no type"),
         ("a 60 IN", 4, "has no type"),
         ("a 60 70 A 192.0.2.1", 4, "has two TTLs"),
@@ -134,13 +137,13 @@ fn nothing_is_dropped_in_silence() {
 
 #[test]
 fn unreadable_lines_are_named() {
-    assert_refused(&[(&";".repeat(4_096), 4, "4096 octets, at most 4095")]);
-    let refusal = read(&[HEAD.as_bytes(), b"; caf\xe9\n"].concat()).err();
-    assert_eq!(refusal, Some(Refusal::at(4, "the line is not UTF-8")));
+    assert_rejected(&[(&";".repeat(4_096), 4, "4096 octets, at most 4095")]);
+    let error = read(&[HEAD.as_bytes(), b"; caf\xe9\n"].concat()).err();
+    assert_eq!(error, Some(ZoneFileError::at(4, "the line is not UTF-8")));
 }
 
 #[test]
-fn a_good_file_gives_the_records_that_hickory_reads_from_it_whole() {
+fn valid_file_matches_hickory_whole_file_parse() {
     let inherited = "@ 1h soa ns host (1 2 3 4 5)\r\n NS ns\na IN 5 TXT \"x; \\\"y\" z \"\"\n\
         $ORIGIN sub.example.\n MX 1 m\n* A 192.0.2.1\n$TTL 7\n@ 9 CAA 0 issue \"ca\"\n\
         b TXT ( $x @ )\nb TXT ( $x @ )\nc HTTPS 1 . alpn=\"h2,h3\"";
@@ -154,22 +157,22 @@ fn a_good_file_gives_the_records_that_hickory_reads_from_it_whole() {
 }
 
 #[test]
-fn quotes_hold_inside_parentheses() {
-    let of = |record| records_of(&format!("{HEAD}{record}"));
+fn quotes_work_inside_parentheses() {
+    let parse = |record| records_of(&format!("{HEAD}{record}"));
     assert_eq!(
-        of("a TXT ( \"v=1; k=2\"\n \"p=3\" )"),
-        of("a TXT \"v=1; k=2\" \"p=3\"")
+        parse("a TXT ( \"v=1; k=2\"\n \"p=3\" )"),
+        parse("a TXT \"v=1; k=2\" \"p=3\"")
     );
 }
 
 #[test]
-fn an_at_sign_in_the_data_is_the_origin() {
-    let of = |record| records_of(&format!("{HEAD}{record}"));
-    assert_eq!(of("a CNAME @"), of("a CNAME example."));
+fn at_sign_in_data_is_the_origin() {
+    let parse = |record| records_of(&format!("{HEAD}{record}"));
+    assert_eq!(parse("a CNAME @"), parse("a CNAME example."));
 }
 
 #[test]
-fn the_last_of_many_lines_is_named() {
+fn error_on_last_of_many_lines_is_located() {
     let mut text = HEAD.to_owned();
     for host in 4..100_000 {
         writeln!(text, "h{host} A 192.0.2.1").unwrap();

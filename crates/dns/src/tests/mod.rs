@@ -2,10 +2,10 @@
 //! reply is decoded with an independent implementation.
 
 mod deviations;
-mod doubted;
+pub(crate) mod fixture;
 mod forms;
 mod packets;
 mod properties;
 mod records;
 mod sizes;
-pub(crate) mod world;
+mod unreachable;

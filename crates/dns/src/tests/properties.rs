@@ -7,19 +7,19 @@ use proptest::prelude::*;
 
 use herald_types::{Address, Status};
 
-use super::world::{Ask, World, ask, meta, tagged, tags, wire};
+use super::fixture::{Fixture, TestQuery, add_tagged_address, meta, new_query, tags, wire};
 use crate::answer::instances::random::Random;
 use crate::{Reply, Transport};
 
 /// Builds a catalog with one of everything.
-fn zoo() -> World {
-    let mut world = World::with(|options| {
+fn mixed_catalog() -> Fixture {
+    let mut fixture = Fixture::with_options(|options| {
         options.alt_domain = Some("alt.example".to_owned());
         options.enable_truncate = true;
-        options.slow_zones = vec!["static.example".to_owned()];
+        options.static_zones = vec!["static.example".to_owned()];
     });
-    world.sources.datacenters.set(["dc2".parse().unwrap()]);
-    world
+    fixture.sources.datacenters.set(["dc2".parse().unwrap()]);
+    fixture
         .node_with("n1", "10.0.0.1", |node| {
             node.meta = meta(&[("rack", "7"), ("a=b", "`c")]);
         })
@@ -27,15 +27,15 @@ fn zoo() -> World {
         .node("ext", "www.example.com")
         .node("loop", "loop.node.consul");
     for number in 0..40 {
-        world.instance("n1", &format!("web-{number}"), |service| {
+        fixture.instance("n1", &format!("web-{number}"), |service| {
             service.address = Address::from_text(&format!("10.1.0.{number}"));
             service.tags = tags(&["prod", "v1.0", "0"]);
         });
     }
-    world
+    fixture
         .instance("n1", "consul", |_| {})
         .instance("Dotted.Node", "six", |service| {
-            tagged(service, "lan_ipv4", "10.2.0.1");
+            add_tagged_address(service, "lan_ipv4", "10.2.0.1");
         })
         .instance("ext", "alias", |_| {})
         .instance("n1", "chain-1", |service| {
@@ -46,7 +46,7 @@ fn zoo() -> World {
         })
         .instance("n1", "sick", |_| {})
         .check("n1", "sick", Some("sick"), Status::Critical);
-    world
+    fixture
 }
 
 /// Names that cover every kind of answer from that catalog.
@@ -82,19 +82,19 @@ const TYPES: [u16; 12] = [0, 1, 2, 5, 6, 12, 15, 16, 28, 33, 252, 255];
 
 /// Sends arbitrary bytes, and asserts a well-formed reply with the same id, or a valid reason for
 /// none.
-fn check(world: &mut World, packet: &[u8], transport: Transport) {
+fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport) {
     let is_query = packet.len() >= 12 && packet[2] & 0x80 == 0;
-    match world.raw(packet, transport) {
+    match fixture.send_raw(packet, transport) {
         Ok(reply) => {
             assert!(is_query, "{packet:02x?}");
             assert_eq!(reply[..2], packet[..2]);
             assert!(reply[2] & 0x80 != 0);
-            let most = match transport {
+            let max = match transport {
                 Transport::Udp => 65_000,
                 Transport::Tcp => 65_535,
             };
-            assert!(reply.len() <= most);
-            super::world::Answer::read(reply);
+            assert!(reply.len() <= max);
+            super::fixture::Answer::decode(reply);
         }
         Err(Reply::Drop) => assert!(!is_query, "{packet:02x?}"),
         Err(Reply::Slow) => assert!(is_query),
@@ -106,9 +106,9 @@ fn check(world: &mut World, packet: &[u8], transport: Transport) {
 fn random_packet(random: &mut Random) -> Vec<u8> {
     if random.below(8) == 0 {
         let length = random.below(80);
-        return (0..length).map(|_| random_octet(random)).collect();
+        return (0..length).map(|_| random_byte(random)).collect();
     }
-    let mut question = ask(NAMES[random.below(NAMES.len())], "A");
+    let mut question = new_query(NAMES[random.below(NAMES.len())], "A");
     question.qtype = TYPES[random.below(TYPES.len())];
     question.edns = match random.below(4) {
         0 => None,
@@ -118,25 +118,25 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
     if random.below(4) == 0 {
         question.options = b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02".to_vec();
     }
-    let mut packet = question.octets();
+    let mut packet = question.encode();
     for _ in 0..random.below(4) {
         let at = random.below(packet.len());
         match random.below(4) {
-            0 => packet[at] = random_octet(random),
+            0 => packet[at] = random_byte(random),
             1 => packet[at] ^= 1 << random.below(8),
             2 => packet.truncate(at.max(1)),
-            _ => packet.insert(at, random_octet(random)),
+            _ => packet.insert(at, random_byte(random)),
         }
     }
     packet
 }
 
-fn random_octet(random: &mut Random) -> u8 {
+fn random_byte(random: &mut Random) -> u8 {
     u8::try_from(random.below(256)).unwrap()
 }
 
 fn fuzz(seed: u64, packets: u64) {
-    let mut world = zoo();
+    let mut fixture = mixed_catalog();
     let mut random = Random::from_seed(seed);
     for _ in 0..packets {
         let packet = random_packet(&mut random);
@@ -144,13 +144,13 @@ fn fuzz(seed: u64, packets: u64) {
             0 => Transport::Tcp,
             _ => Transport::Udp,
         };
-        check(&mut world, &packet, transport);
+        assert_valid_reply(&mut fixture, &packet, transport);
     }
 }
 
 /// `HERALD_FUZZ_PACKETS` sets the number of queries, and `HERALD_FUZZ_SEED` the seed.
 #[test]
-fn thousands_of_broken_queries_get_sound_replies() {
+fn fuzzed_queries_get_valid_replies() {
     let number = |variable: &str| std::env::var(variable).ok()?.parse().ok();
     let seed = number("HERALD_FUZZ_SEED").unwrap_or(20);
     fuzz(seed, number("HERALD_FUZZ_PACKETS").unwrap_or(20_000));
@@ -160,49 +160,49 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_octets_get_a_sound_reply_or_silence(
+    fn any_bytes_get_a_valid_reply_or_none(
         packet in proptest::collection::vec(any::<u8>(), 0..600),
         tcp in any::<bool>(),
     ) {
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
-        check(&mut World::new(), &packet, transport);
+        assert_valid_reply(&mut Fixture::new(), &packet, transport);
     }
 
     #[test]
-    fn a_question_comes_back_to_the_letter(
+    fn question_is_echoed_exactly(
         labels in proptest::collection::vec("[a-zA-Z_0-9]{1,12}", 1..6),
         qtype in 0..300_u16,
     ) {
-        let mut world = zoo();
-        let mut question = ask(&format!("{}.ConSuL", labels.join(".")), "A");
+        let mut fixture = mixed_catalog();
+        let mut question = new_query(&format!("{}.ConSuL", labels.join(".")), "A");
         question.qtype = qtype;
-        let packet = question.octets();
+        let packet = question.encode();
         let end = 12 + wire(&question.name).len() + 4;
-        let reply = world.raw(&packet, Transport::Udp).unwrap();
+        let reply = fixture.send_raw(&packet, Transport::Udp).unwrap();
         prop_assert_eq!(&reply[12..end], &packet[12..end]);
     }
 
     /// RFC 8020: if a name exists, so do all its parents.
     #[test]
-    fn no_name_above_an_answer_is_missing(catalog in catalog()) {
-        let (mut world, names) = build(&catalog);
-        let mut asked = BTreeSet::new();
+    fn no_parent_of_an_answer_is_missing(catalog in catalog()) {
+        let (mut fixture, names) = build(&catalog);
+        let mut queried = BTreeSet::new();
         for name in names {
             for qtype in ["SRV", "A", "PTR"] {
-                let reply = world.ask(&ask(&name, qtype));
+                let reply = fixture.send(&new_query(&name, qtype));
                 if reply.rcode() == ResponseCode::NXDomain {
                     continue;
                 }
                 let mut rest = &*name;
-                while let Some((_, above)) = rest.split_once('.') {
-                    rest = above;
-                    if !is_in_zone(above) || !asked.insert(above.to_owned()) {
+                while let Some((_, parent)) = rest.split_once('.') {
+                    rest = parent;
+                    if !is_in_zone(parent) || !queried.insert(parent.to_owned()) {
                         continue;
                     }
                     for qtype in ["A", "NS", "SRV"] {
-                        let reply = world.ask(&ask(above, qtype));
+                        let reply = fixture.send(&new_query(parent, qtype));
                         prop_assert_ne!(
-                            reply.rcode(), ResponseCode::NXDomain, "{} above {}", above, name
+                            reply.rcode(), ResponseCode::NXDomain, "{} above {}", parent, name
                         );
                     }
                 }
@@ -213,18 +213,18 @@ proptest! {
     /// TC is set exactly when answers were omitted, and no size limit is exceeded.
     #[test]
     fn sizes_and_tc_agree(count in 1..60_usize, size in 0..4096_u16, qtype in 0..3_usize) {
-        let mut world = World::with(|options| options.enable_truncate = true);
-        world.node("n1", "10.0.0.1");
+        let mut fixture = Fixture::with_options(|options| options.enable_truncate = true);
+        fixture.node("n1", "10.0.0.1");
         for number in 0..count {
-            world.instance("n1", &format!("web-{number}"), |service| {
+            fixture.instance("n1", &format!("web-{number}"), |service| {
                 service.address = Address::from_text(&format!("10.1.0.{number}"));
             });
         }
-        let question = ask("web.service.consul", ["A", "SRV", "ANY"][qtype]);
-        let sized = if size < 12 { question.plain() } else { question.size(size) };
-        let reply = world.ask(&sized);
-        let most = usize::from(size.max(512));
-        prop_assert!(reply.octets.len() <= most);
+        let question = new_query("web.service.consul", ["A", "SRV", "ANY"][qtype]);
+        let sized = if size < 12 { question.without_edns() } else { question.with_edns_size(size) };
+        let reply = fixture.send(&sized);
+        let max = usize::from(size.max(512));
+        prop_assert!(reply.bytes.len() <= max);
         prop_assert!(!reply.answers().is_empty());
         prop_assert_eq!(reply.is_truncated(), reply.answers().len() < count);
     }
@@ -249,23 +249,23 @@ fn catalog() -> impl Strategy<Value = Catalog> {
 }
 
 /// Builds a fixture with that catalog, and lists every name that it might answer.
-fn build((services, nodes): &Catalog) -> (World, Vec<String>) {
-    let mut world = World::new();
+fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
+    let mut fixture = Fixture::new();
     let mut names = vec![
         "0a000001.addr.dc1.consul".to_owned(),
         "ns.consul".to_owned(),
     ];
     for node in nodes {
-        world.node(node, "10.0.0.1");
+        fixture.node(node, "10.0.0.1");
         names.push(format!("{node}.node.consul"));
         names.push(format!("{node}.node.dc1.consul"));
     }
     for (number, (name, service_tags, critical)) in services.iter().enumerate() {
         let id = format!("{name}-{number}");
         let list: Vec<&str> = service_tags.iter().map(String::as_str).collect();
-        world.instance(&nodes[0], &id, |service| service.tags = tags(&list));
+        fixture.instance(&nodes[0], &id, |service| service.tags = tags(&list));
         if *critical {
-            world.check(&nodes[0], &id, Some(&id), Status::Critical);
+            fixture.check(&nodes[0], &id, Some(&id), Status::Critical);
         }
         let forms = service_tags.iter().chain(service_tags).flat_map(|tag| {
             let all: Vec<String> = service_tags
@@ -286,7 +286,7 @@ fn build((services, nodes): &Catalog) -> (World, Vec<String>) {
             names.push(format!("0a000001.{prefix}.service.consul"));
         }
     }
-    (world, names)
+    (fixture, names)
 }
 
 fn is_in_zone(name: &str) -> bool {
@@ -294,16 +294,16 @@ fn is_in_zone(name: &str) -> bool {
 }
 
 #[test]
-fn every_name_of_the_zoo_is_answered_as_itself() {
-    let mut world = zoo();
+fn every_name_and_type_gets_a_valid_reply() {
+    let mut fixture = mixed_catalog();
     for name in NAMES {
         for qtype in TYPES {
-            let question = Ask {
+            let question = TestQuery {
                 qtype,
-                ..ask(name, "A")
+                ..new_query(name, "A")
             };
-            check(&mut world, &question.octets(), Transport::Udp);
-            check(&mut world, &question.octets(), Transport::Tcp);
+            assert_valid_reply(&mut fixture, &question.encode(), Transport::Udp);
+            assert_valid_reply(&mut fixture, &question.encode(), Transport::Tcp);
         }
     }
 }

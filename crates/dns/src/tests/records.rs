@@ -6,7 +6,7 @@ use hickory_proto::rr::{RData, Record};
 
 use herald_types::{Address, Status, Weights};
 
-use super::world::{Answer, World, ask, meta, wire};
+use super::fixture::{Answer, Fixture, meta, new_query, wire};
 
 fn ttls(answer: &Answer) -> Vec<u32> {
     let message = &answer.message;
@@ -16,41 +16,53 @@ fn ttls(answer: &Answer) -> Vec<u32> {
 
 #[test]
 fn ttls_are_those_of_node_and_service() {
-    let mut world = World::with(|options| {
+    let mut fixture = Fixture::with_options(|options| {
         options.node_ttl = Duration::from_secs(7);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(9))].into();
     });
-    world
+    fixture
         .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")]))
         .instance("n1", "web", |_| {});
-    assert_eq!(ttls(&world.ask(&ask("n1.node.consul", "A"))), [7, 7]);
     assert_eq!(
-        ttls(&world.ask(&ask("WEB.service.consul", "SRV"))),
+        ttls(&fixture.send(&new_query("n1.node.consul", "A"))),
+        [7, 7]
+    );
+    assert_eq!(
+        ttls(&fixture.send(&new_query("WEB.service.consul", "SRV"))),
         [9, 9, 9]
     );
-    assert_eq!(ttls(&world.ask(&ask("_web._tcp.consul", "SRV"))), [9, 9, 9]);
-    assert_eq!(ttls(&world.ask(&ask("0a000001.addr.consul", "A"))), [7]);
-    assert_eq!(ttls(&world.ask(&ask("1.0.0.10.in-addr.arpa", "PTR"))), [7]);
+    assert_eq!(
+        ttls(&fixture.send(&new_query("_web._tcp.consul", "SRV"))),
+        [9, 9, 9]
+    );
+    assert_eq!(
+        ttls(&fixture.send(&new_query("0a000001.addr.consul", "A"))),
+        [7]
+    );
+    assert_eq!(
+        ttls(&fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"))),
+        [7]
+    );
 }
 
 #[test]
-fn a_reload_changes_ttls_at_once() {
-    let mut world = World::new();
-    world.node("n1", "10.0.0.1").instance("n1", "web", |_| {});
-    let question = ask("web.service.consul", "A");
-    assert_eq!(ttls(&world.ask(&question)), [0]);
-    world.reload(|options| {
+fn reload_changes_ttls_immediately() {
+    let mut fixture = Fixture::new();
+    fixture.node("n1", "10.0.0.1").instance("n1", "web", |_| {});
+    let question = new_query("web.service.consul", "A");
+    assert_eq!(ttls(&fixture.send(&question)), [0]);
+    fixture.reload(|options| {
         options
             .service_ttl
             .insert("web".to_owned(), Duration::from_secs(3));
     });
-    assert_eq!(ttls(&world.ask(&question)), [3]);
+    assert_eq!(ttls(&fixture.send(&question)), [3]);
 }
 
 #[test]
 fn weights_follow_the_checks() {
-    let mut world = World::new();
-    world
+    let mut fixture = Fixture::new();
+    fixture
         .node("n1", "10.0.0.1")
         .instance("n1", "web", |service| {
             service.weights = Weights {
@@ -58,27 +70,29 @@ fn weights_follow_the_checks() {
                 warning: 3,
             };
         });
-    let weight =
-        |world: &mut World| match &world.ask(&ask("web.service.consul", "SRV")).message.answers[0]
-            .data
-        {
-            RData::SRV(srv) => (srv.priority, srv.weight),
-            other => panic!("{other}"),
-        };
-    assert_eq!(weight(&mut world), (1, 10));
-    world.check("n1", "disk", None, Status::Warning);
-    assert_eq!(weight(&mut world), (1, 3));
+    let weight = |fixture: &mut Fixture| match &fixture
+        .send(&new_query("web.service.consul", "SRV"))
+        .message
+        .answers[0]
+        .data
+    {
+        RData::SRV(srv) => (srv.priority, srv.weight),
+        other => panic!("{other}"),
+    };
+    assert_eq!(weight(&mut fixture), (1, 10));
+    fixture.check("n1", "disk", None, Status::Warning);
+    assert_eq!(weight(&mut fixture), (1, 3));
 }
 
 #[test]
-fn metadata_of_nodes_follows_glue() {
-    let mut world = World::new();
-    world
+fn node_metadata_follows_glue() {
+    let mut fixture = Fixture::new();
+    fixture
         .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("rack", "7")]))
         .instance("n1", "web-1", |service| {
             service.address = Address::from_text("10.1.0.1");
         });
-    let answer = world.ask(&ask("web.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
         answer.additionals(),
         [
@@ -86,8 +100,8 @@ fn metadata_of_nodes_follows_glue() {
             "n1.node.dc1.consul. TXT rack=7"
         ]
     );
-    world.reload(|options| options.enable_additional_node_meta_txt = false);
-    let answer = world.ask(&ask("web.service.consul", "SRV"));
+    fixture.reload(|options| options.enable_additional_node_meta_txt = false);
+    let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
         answer.additionals(),
         ["0a010001.addr.dc1.consul. A 10.1.0.1"]
@@ -96,9 +110,9 @@ fn metadata_of_nodes_follows_glue() {
 
 /// Rule 21. HAProxy assigns each address to the next SRV record with that target that has none yet.
 #[test]
-fn the_additional_section_has_an_address_for_each_srv_record_and_metadata_once() {
-    let mut world = World::new();
-    world
+fn additional_section_has_an_address_per_srv_record_and_metadata_once() {
+    let mut fixture = Fixture::new();
+    fixture
         .node_with("n1", "10.0.0.1", |node| {
             node.meta = meta(&[("rack", "7"), ("row", "2")]);
             let v6 = Address::from_text("2001:db8::1");
@@ -106,29 +120,29 @@ fn the_additional_section_has_an_address_for_each_srv_record_and_metadata_once()
         })
         .node_with("n2", "10.0.0.2", |node| node.meta = meta(&[("rack", "8")]));
     for number in 0..3 {
-        world.instance("n1", &format!("web-{number}"), |service| {
+        fixture.instance("n1", &format!("web-{number}"), |service| {
             service.port = 80 + number;
         });
     }
-    world.instance("n2", "web-4", |service| {
+    fixture.instance("n2", "web-4", |service| {
         service.address = Address::from_text("10.1.0.4");
     });
-    let answer = world.ask(&ask("web.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     let targets: Vec<String> = answer.message.answers.iter().map(target_of).collect();
     let records = answer.message.additionals.iter();
     let kinds: Vec<(String, String)> = records
         .map(|record| (record.record_type().to_string(), record.name.to_string()))
         .collect();
-    let of = |kind: &str| -> Vec<String> {
+    let owners = |kind: &str| -> Vec<String> {
         let same = kinds.iter().filter(|(other, _)| other == kind);
         same.map(|(_, owner)| owner.clone()).collect()
     };
-    assert_eq!(of("A"), targets);
-    assert_eq!(of("AAAA"), ["n1.node.dc1.consul."; 3]);
+    assert_eq!(owners("A"), targets);
+    assert_eq!(owners("AAAA"), ["n1.node.dc1.consul."; 3]);
     let mut order: Vec<&str> = kinds.iter().map(|(kind, _)| &**kind).collect();
     order.dedup();
     assert_eq!(order, ["A", "AAAA", "TXT"]);
-    let mut texts = of("TXT");
+    let mut texts = owners("TXT");
     texts.sort();
     let [n1, n2] = ["n1.node.dc1.consul.", "n2.node.dc1.consul."];
     assert_eq!(texts, [n1, n1, n2]);
@@ -144,9 +158,9 @@ fn target_of(record: &Record) -> String {
 /// RFC 2782: "name compression is not to be used for this field." Go's resolver up to 1.21 rejects
 /// answers that compress it.
 #[test]
-fn the_target_of_an_srv_record_is_written_in_full() {
-    let mut world = World::new();
-    world
+fn srv_target_is_not_compressed() {
+    let mut fixture = Fixture::new();
+    fixture
         .node("n1", "10.0.0.1")
         .node("N2.rack", "2001:db8::2")
         .instance("n1", "web-1", |_| {})
@@ -156,35 +170,38 @@ fn the_target_of_an_srv_record_is_written_in_full() {
         ("web-4", "2001:db8::4"),
         ("web-5", "www.service.consul"),
     ] {
-        world.instance("n1", id, |service| {
+        fixture.instance("n1", id, |service| {
             service.address = Address::from_text(address);
         });
     }
     for name in ["web.service.consul", "_web._tcp.service.DC1.consul"] {
-        let answer = world.ask(&ask(name, "SRV").tcp());
+        let answer = fixture.send(&new_query(name, "SRV").over_tcp());
         assert_eq!(answer.answers().len(), 5);
         for target in answer.message.answers.iter().map(target_of) {
-            let whole = wire(&target);
-            let mut octets = answer.octets.windows(whole.len());
-            assert!(octets.any(|octets| octets == whole), "{target} in {name}");
+            let uncompressed = wire(&target);
+            let mut bytes = answer.bytes.windows(uncompressed.len());
+            assert!(
+                bytes.any(|bytes| bytes == uncompressed),
+                "{target} in {name}"
+            );
         }
     }
 }
 
 #[test]
-fn equal_records_are_answered_once() {
-    let mut world = World::new();
-    world.node("n1", "10.0.0.1").node("n2", "10.0.0.1");
+fn duplicate_records_are_answered_once() {
+    let mut fixture = Fixture::new();
+    fixture.node("n1", "10.0.0.1").node("n2", "10.0.0.1");
     for id in ["web-1", "web-2", "web-3"] {
-        world.instance("n1", id, |service| {
+        fixture.instance("n1", id, |service| {
             service.port = if id == "web-3" { 81 } else { 80 }
         });
     }
-    world.instance("n2", "web-4", |_| {});
-    world.check("n1", "web-2", Some("web-2"), Status::Warning);
-    let answer = world.ask(&ask("web.service.consul", "A"));
+    fixture.instance("n2", "web-4", |_| {});
+    fixture.check("n1", "web-2", Some("web-2"), Status::Warning);
+    let answer = fixture.send(&new_query("web.service.consul", "A"));
     assert_eq!(answer.answers(), ["web.service.consul. A 10.0.0.1"]);
-    let answer = world.ask(&ask("web.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
         answer.answers(),
         [
@@ -197,15 +214,16 @@ fn equal_records_are_answered_once() {
 
 #[test]
 fn soa_and_ns_name_servers_that_resolve() {
-    let mut world = World::with(|options| options.soa.min_ttl = Duration::from_secs(30));
-    world
+    let mut fixture =
+        Fixture::with_options(|options| options.soa.min_ttl = Duration::from_secs(30));
+    fixture
         .node("N1", "10.0.0.1")
         .node("bad_name", "10.0.0.2")
         .node("n3", "2001:db8::3");
     for node in ["N1", "bad_name", "n3"] {
-        world.instance(node, "consul", |_| {});
+        fixture.instance(node, "consul", |_| {});
     }
-    let answer = world.ask(&ask("consul", "SOA"));
+    let answer = fixture.send(&new_query("consul", "SOA"));
     let RData::SOA(soa) = &answer.message.answers[0].data else {
         panic!("{answer:?}");
     };
@@ -228,30 +246,30 @@ fn soa_and_ns_name_servers_that_resolve() {
     ];
     assert_eq!(answer.additionals(), addresses);
 
-    let answer = world.ask(&ask("Consul", "NS"));
+    let answer = fixture.send(&new_query("Consul", "NS"));
     assert_eq!(answer.answers().len(), 2);
     assert_eq!(answer.additionals(), addresses);
 }
 
 #[test]
-fn a_zone_without_servers_has_no_ns_but_an_soa() {
-    let mut world = World::new();
-    let answer = world.ask(&ask("consul", "NS"));
+fn zone_without_servers_has_soa_but_no_ns() {
+    let mut fixture = Fixture::new();
+    let answer = fixture.send(&new_query("consul", "NS"));
     assert!(answer.is_authoritative());
     assert!(answer.answers().is_empty() && answer.additionals().is_empty());
-    assert_eq!(world.ask(&ask("consul", "SOA")).answers().len(), 1);
+    assert_eq!(fixture.send(&new_query("consul", "SOA")).answers().len(), 1);
 }
 
 #[test]
 fn no_more_than_three_servers_are_named() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for number in 1..=9 {
-        world.node(&format!("n{number}"), &format!("10.0.0.{number}"));
-        world.instance(&format!("n{number}"), "consul", |_| {});
+        fixture.node(&format!("n{number}"), &format!("10.0.0.{number}"));
+        fixture.instance(&format!("n{number}"), "consul", |_| {});
     }
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..100 {
-        let answer = world.ask(&ask("consul", "NS"));
+        let answer = fixture.send(&new_query("consul", "NS"));
         assert_eq!(answer.answers().len(), 3);
         assert_eq!(answer.additionals().len(), 3);
         seen.extend(answer.answers());
@@ -260,9 +278,9 @@ fn no_more_than_three_servers_are_named() {
 }
 
 #[test]
-fn a_host_name_is_an_alias_and_followed_inside_the_zone() {
-    let mut world = World::new();
-    world
+fn host_name_becomes_a_cname_that_is_followed_within_the_zone() {
+    let mut fixture = Fixture::new();
+    fixture
         .node("n1", "10.0.0.1")
         .node("ext", "Db.Example.com")
         .instance("n1", "alias", |service| {
@@ -271,7 +289,7 @@ fn a_host_name_is_an_alias_and_followed_inside_the_zone() {
         .instance("n1", "target", |_| {})
         .instance("ext", "db", |_| {});
     let name = "alias.service.consul";
-    let answer = world.ask(&ask(name, "A"));
+    let answer = fixture.send(&new_query(name, "A"));
     assert_eq!(
         answer.answers(),
         [
@@ -280,21 +298,21 @@ fn a_host_name_is_an_alias_and_followed_inside_the_zone() {
         ]
     );
     assert_eq!(
-        world.ask(&ask(name, "CNAME")).answers(),
+        fixture.send(&new_query(name, "CNAME")).answers(),
         [format!("{name}. CNAME target.service.consul.")]
     );
     for name in ["ext.node.consul", "db.service.consul"] {
         for qtype in ["A", "AAAA", "ANY", "CNAME"] {
-            let answer = world.ask(&ask(name, qtype));
+            let answer = fixture.send(&new_query(name, qtype));
             assert_eq!(answer.answers(), [format!("{name}. CNAME Db.Example.com.")]);
         }
     }
 }
 
 #[test]
-fn srv_to_a_host_name_brings_its_addresses() {
-    let mut world = World::new();
-    world
+fn srv_host_name_target_gets_its_addresses() {
+    let mut fixture = Fixture::new();
+    fixture
         .node("n1", "10.0.0.1")
         .node("n2", "10.0.0.2")
         .instance("n1", "a-1", |service| {
@@ -303,13 +321,13 @@ fn srv_to_a_host_name_brings_its_addresses() {
         .instance("n1", "b-1", |service| {
             service.address = Address::from_text("www.example.com");
         });
-    let answer = world.ask(&ask("a.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("a.service.consul", "SRV"));
     assert_eq!(
         answer.answers(),
         ["a.service.consul. SRV 1 1 80 n2.node.consul."]
     );
     assert_eq!(answer.additionals(), ["n2.node.consul. A 10.0.0.2"]);
-    let answer = world.ask(&ask("b.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("b.service.consul", "SRV"));
     assert_eq!(
         answer.answers(),
         ["b.service.consul. SRV 1 1 80 www.example.com."]
@@ -318,13 +336,13 @@ fn srv_to_a_host_name_brings_its_addresses() {
 }
 
 #[test]
-fn srv_to_a_node_with_a_host_name_brings_what_that_leads_to() {
-    let mut world = World::new();
-    world
+fn srv_target_of_node_with_host_name_is_resolved() {
+    let mut fixture = Fixture::new();
+    fixture
         .node("n2", "10.0.0.2")
         .node("n3", "n2.node.consul")
         .instance("n3", "a-1", |_| {});
-    let answer = world.ask(&ask("a.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("a.service.consul", "SRV"));
     assert_eq!(
         answer.answers(),
         ["a.service.consul. SRV 1 1 80 n2.node.consul."]
@@ -332,10 +350,10 @@ fn srv_to_a_node_with_a_host_name_brings_what_that_leads_to() {
     let address = "n2.node.consul. A 10.0.0.2";
     assert_eq!(answer.additionals(), [address]);
     // With metadata, too.
-    world.node_with("n3", "n2.node.consul", |node| {
+    fixture.node_with("n3", "n2.node.consul", |node| {
         node.meta = meta(&[("k", "v")]);
     });
-    let answer = world.ask(&ask("a.service.consul", "SRV"));
+    let answer = fixture.send(&new_query("a.service.consul", "SRV"));
     assert_eq!(
         answer.additionals(),
         [address, "n3.node.dc1.consul. TXT k=v"]
@@ -343,25 +361,25 @@ fn srv_to_a_node_with_a_host_name_brings_what_that_leads_to() {
 }
 
 #[test]
-fn a_service_at_its_own_name_is_at_its_node() {
-    let mut world = World::new();
-    world
+fn service_that_points_to_itself_resolves_to_its_node() {
+    let mut fixture = Fixture::new();
+    fixture
         .node("n1", "10.0.0.1")
         .instance("n1", "web", |service| {
             service.address = Address::from_text("web.service.consul");
         });
     let name = "web.service.consul";
     assert_eq!(
-        world.ask(&ask(name, "A")).answers(),
+        fixture.send(&new_query(name, "A")).answers(),
         [format!("{name}. A 10.0.0.1")]
     );
     assert_eq!(
-        world.ask(&ask(name, "SRV")).answers(),
+        fixture.send(&new_query(name, "SRV")).answers(),
         [format!("{name}. SRV 1 1 80 n1.node.dc1.consul.")]
     );
     // Queried by another name, it is an ordinary alias.
     let tagged = "_web._tcp.service.consul";
-    let answer = world.ask(&ask(tagged, "A"));
+    let answer = fixture.send(&new_query(tagged, "A"));
     assert_eq!(
         answer.answers()[0],
         format!("{tagged}. CNAME web.service.consul.")
@@ -369,9 +387,9 @@ fn a_service_at_its_own_name_is_at_its_node() {
 }
 
 #[test]
-fn only_passing_leaves_out_warnings() {
-    let mut world = World::with(|options| options.only_passing = true);
-    world
+fn only_passing_excludes_warnings() {
+    let mut fixture = Fixture::with_options(|options| options.only_passing = true);
+    fixture
         .node("n1", "10.0.0.1")
         .node("n2", "10.0.0.2")
         .instance("n1", "web-1", |_| {})
@@ -379,25 +397,31 @@ fn only_passing_leaves_out_warnings() {
         .check("n2", "load", None, Status::Warning);
     for qtype in ["A", "SRV", "ANY"] {
         assert_eq!(
-            world.ask(&ask("web.service.consul", qtype)).answers().len(),
+            fixture
+                .send(&new_query("web.service.consul", qtype))
+                .answers()
+                .len(),
             1
         );
     }
-    world.check("n1", "c", Some("web-1"), Status::Warning);
-    let answer = world.ask(&ask("web.service.consul", "A"));
+    fixture.check("n1", "c", Some("web-1"), Status::Warning);
+    let answer = fixture.send(&new_query("web.service.consul", "A"));
     assert!(answer.is_nodata());
     assert_eq!(answer.errors(), [(0, "2 instances: 2 warning".to_owned())]);
-    world.reload(|options| options.only_passing = false);
+    fixture.reload(|options| options.only_passing = false);
     assert_eq!(
-        world.ask(&ask("web.service.consul", "A")).answers().len(),
+        fixture
+            .send(&new_query("web.service.consul", "A"))
+            .answers()
+            .len(),
         2
     );
 }
 
 #[test]
 fn compression_can_be_turned_off() {
-    let mut world = World::new();
-    world
+    let mut fixture = Fixture::new();
+    fixture
         .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")]))
         .node("n2", "10.0.0.2")
         .instance("n1", "web-1", |_| {})
@@ -411,25 +435,25 @@ fn compression_can_be_turned_off() {
         ("1.0.0.10.in-addr.arpa", "PTR"),
         ("9.0.0.10.in-addr.arpa", "PTR"),
     ];
-    let ask_all = |world: &mut World| {
+    let query_all = |fixture: &mut Fixture| {
         questions.map(|(name, qtype)| {
-            let answer = world.ask(&ask(name, qtype));
+            let answer = fixture.send(&new_query(name, qtype));
             let without_serial = |texts: Vec<String>| -> Vec<String> {
                 let no_soa = |text: &String| !text.contains(" SOA ");
                 texts.into_iter().filter(no_soa).collect()
             };
             let sections = [answer.answers(), answer.authorities(), answer.additionals()];
-            (answer.octets.len(), sections.map(without_serial))
+            (answer.bytes.len(), sections.map(without_serial))
         })
     };
-    let compressed = ask_all(&mut world);
-    world.reload(|options| options.disable_compression = true);
-    let whole = ask_all(&mut world);
-    for (compressed, whole) in compressed.into_iter().zip(whole) {
-        assert_eq!(compressed.1, whole.1);
-        assert!(compressed.0 < whole.0);
+    let compressed = query_all(&mut fixture);
+    fixture.reload(|options| options.disable_compression = true);
+    let uncompressed = query_all(&mut fixture);
+    for (compressed, uncompressed) in compressed.into_iter().zip(uncompressed) {
+        assert_eq!(compressed.1, uncompressed.1);
+        assert!(compressed.0 < uncompressed.0);
     }
-    let answer = world.ask(&ask("web.service.consul", "SRV"));
-    let records = &answer.octets[12..answer.octets.len() - 11];
+    let answer = fixture.send(&new_query("web.service.consul", "SRV"));
+    let records = &answer.bytes[12..answer.bytes.len() - 11];
     assert!(!records.windows(2).any(|pair| pair == [0xc0, 0x0c]));
 }

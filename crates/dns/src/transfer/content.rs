@@ -39,20 +39,20 @@ pub(super) struct Summary {
     targets: HashMap<IpAddr, usize>,
     records: usize,
     /// Number of instances that the record limit omits from the zone.
-    pub(super) left_out: usize,
+    pub(super) omitted: usize,
 }
 
 #[derive(Debug, Default)]
 struct ServiceSummary {
     targets: Box<[IpAddr]>,
     records: usize,
-    left_out: usize,
+    omitted: usize,
 }
 
 impl Content<'_> {
     /// Iterates over the zone's records between its two SOA records, holding one service's records
     /// at a time.
-    pub(super) fn whole(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
+    pub(super) fn all_records(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
         let nodes = self.catalog.nodes().flat_map(|it| origin.node(it.view()));
         let services = self
@@ -78,18 +78,18 @@ impl Content<'_> {
             difference.add(old.into_iter().sorted(), new.into_iter().sorted());
         }
         // How many of the changed services targeted each address before, and how many do now.
-        let mut named = BTreeMap::<IpAddr, (usize, usize)>::new();
+        let mut references = BTreeMap::<IpAddr, (usize, usize)>::new();
         for name in revision.services() {
             let (old, new) = self.service_then_and_now(name, &revision);
             old.targets
                 .iter()
-                .for_each(|ip| named.entry(*ip).or_default().0 += 1);
+                .for_each(|ip| references.entry(*ip).or_default().0 += 1);
             new.targets
                 .iter()
-                .for_each(|ip| named.entry(*ip).or_default().1 += 1);
+                .for_each(|ip| references.entry(*ip).or_default().1 += 1);
             difference.add(old.records, new.records);
         }
-        for (ip, (then, now)) in named {
+        for (ip, (then, now)) in references {
             // An unchanged service that targets the address keeps it in the zone.
             let by_others = summary.targets.get(&ip).is_some_and(|all| *all > now);
             match (by_others || then > 0, by_others || now > 0) {
@@ -98,8 +98,8 @@ impl Content<'_> {
                 _ => {}
             }
         }
-        let whole = summary.records + summary.targets.len() + 2 * self.catalog.node_count();
-        (difference.removed.len() + difference.added.len() <= whole).then_some(difference)
+        let zone_size = summary.records + summary.targets.len() + 2 * self.catalog.node_count();
+        (difference.removed.len() + difference.added.len() <= zone_size).then_some(difference)
     }
 
     fn service(&self, name: &ServiceName) -> ServiceRecords {
@@ -140,7 +140,7 @@ impl Difference {
 
 impl Summary {
     /// Advances to the serial of `content`, incrementally if the journal reaches back far enough.
-    pub(super) fn follow(&mut self, content: &Content<'_>) {
+    pub(super) fn advance(&mut self, content: &Content<'_>) {
         let revision = self.serial.and_then(|it| content.zone.since(it));
         let changed: BTreeSet<_> = if let Some(revision) = revision {
             revision.services().cloned().collect()
@@ -149,17 +149,17 @@ impl Summary {
             all.chain(self.services.keys()).cloned().collect()
         };
         for name in changed {
-            let (made, before) = (content.service(&name), self.remove(&name));
-            if made.left_out > 0 && before.left_out == 0 {
+            let (built, before) = (content.service(&name), self.remove(&name));
+            if built.omitted > 0 && before.omitted == 0 {
                 tracing::warn!(
                     "zone transfers leave out {} instances of {name}: a name has at most {} records of \
                      one type (dns_config.transfer.records_max)",
-                    made.left_out,
-                    content.origin.settings.records_max,
+                    built.omitted,
+                    content.origin.settings.max_records,
                 );
             }
-            if !made.records.is_empty() {
-                self.insert(name, &made);
+            if !built.records.is_empty() {
+                self.insert(name, &built);
             }
         }
         self.serial = Some(content.serial);
@@ -170,17 +170,17 @@ impl Summary {
         self.targets.keys().copied().sorted().collect()
     }
 
-    fn insert(&mut self, name: ServiceName, made: &ServiceRecords) {
+    fn insert(&mut self, name: ServiceName, built: &ServiceRecords) {
         let service = ServiceSummary {
-            targets: made.targets.iter().copied().collect(),
-            records: made.records.len(),
-            left_out: made.left_out,
+            targets: built.targets.iter().copied().collect(),
+            records: built.records.len(),
+            omitted: built.omitted,
         };
         for ip in &service.targets {
             *self.targets.entry(*ip).or_default() += 1;
         }
         self.records += service.records;
-        self.left_out += service.left_out;
+        self.omitted += service.omitted;
         self.services.insert(name, service);
     }
 
@@ -192,7 +192,7 @@ impl Summary {
             }
         }
         self.records -= service.records;
-        self.left_out -= service.left_out;
+        self.omitted -= service.omitted;
         service
     }
 }

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_base::metrics::{Metrics, figures, set_count};
+use herald_base::metrics::{Metrics, metrics, set_count};
 use herald_store::zone::Serial;
 use herald_store::{Reader, State};
 
@@ -39,18 +39,18 @@ use super::handler::{ReceivedQuery, Transport};
 use crate::config::settings::Settings;
 
 /// Maximum number of concurrent transfers. Each has its own thread.
-const RUNNING_MAX: usize = 8;
+const MAX_CONCURRENT_TRANSFERS: usize = 8;
 /// Maximum time that a further transfer waits for a permit.
-const TURN_WAIT: Duration = Duration::from_secs(5);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two log lines about rejected requests.
-const WARNING_PAUSE: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-figures! {
+metrics! {
     /// The metrics of zone transfer.
-    struct Figures {
+    struct TransferMetrics {
         transfers: Counter[outcome] = "dns_transfers", "Requests for the zone, by outcome";
         notifies: Counter[outcome] = "dns_notifies", "NOTIFY messages, by outcome";
-        left_out: Gauge = "dns_transfer_left_out", "Instances omitted from transfers by the record limit";
+        omitted: Gauge = "dns_transfer_left_out", "Instances omitted from transfers by the record limit";
     }
 }
 
@@ -62,9 +62,9 @@ pub struct Primary(Arc<Shared>);
 struct Shared {
     reader: Reader,
     summary: Mutex<Summary>,
-    running: Arc<Semaphore>,
-    warned: Mutex<Option<Instant>>,
-    figures: Figures,
+    permits: Arc<Semaphore>,
+    last_warning: Mutex<Option<Instant>>,
+    metrics: TransferMetrics,
 }
 
 /// How to respond to a request.
@@ -82,9 +82,9 @@ impl Primary {
         Self(Arc::new(Shared {
             reader,
             summary: Mutex::default(),
-            running: Arc::new(Semaphore::new(RUNNING_MAX)),
-            warned: Mutex::default(),
-            figures: Figures::new(metrics),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS)),
+            last_warning: Mutex::default(),
+            metrics: TransferMetrics::new(metrics),
         }))
     }
 
@@ -102,23 +102,26 @@ impl Primary {
             drop(error.map(|message| sender.try_send(message)));
             return messages;
         };
-        let signer = Signer::of(&request, query, tsig::key(&settings.transfer));
+        let signer = Signer::for_request(&request, query, tsig::key(&settings.transfer));
         let plan = self.plan(&request, signer.as_ref(), received, &settings);
         let response = Response::new(&request, &settings, signer);
-        let only = match plan {
+        let single_message = match plan {
             Plan::Fail(code) => response.failure(code),
             Plan::Soa(serial, origin) => {
                 let accepted = request.edns.as_ref().map(Edns::max_payload);
-                response.single(origin.soa(serial), received.answer_max(accepted, &settings))
+                response.single(
+                    origin.soa(serial),
+                    received.max_answer_bytes(accepted, &settings),
+                )
             }
             Plan::Transfer(from) => {
-                let turn = Arc::clone(&self.0.running).acquire_owned();
-                if let Ok(Ok(turn)) = tokio::time::timeout(TURN_WAIT, turn).await {
+                let permit = Arc::clone(&self.0.permits).acquire_owned();
+                if let Ok(Ok(permit)) = tokio::time::timeout(PERMIT_TIMEOUT, permit).await {
                     let primary = self.clone();
                     // The thread exits when the connection closes, because its next send fails.
                     tokio::task::spawn_blocking(move || {
                         primary.transfer(from, &settings, response, &sender);
-                        drop(turn);
+                        drop(permit);
                     });
                     return messages;
                 }
@@ -126,7 +129,7 @@ impl Primary {
                 response.failure(ResponseCode::ServFail)
             }
         };
-        drop(only.map(|message| sender.try_send(message)));
+        drop(single_message.map(|message| sender.try_send(message)));
         messages
     }
 
@@ -138,44 +141,46 @@ impl Primary {
         settings: &Settings,
     ) -> Plan {
         let (options, client) = (&settings.transfer, received.source.ip());
-        let asked = request.queries.first().map(|it| it.query_type);
+        let query_type = request.queries.first().map(|it| it.query_type);
         let is_udp = received.transport == Transport::Udp;
-        let refuse = |code, reason: &str| {
-            self.warn(format_args!("{client} is refused the zone: {reason}"));
+        let reject = |code, reason: &str| {
+            self.record_rejection(format_args!("{client} is refused the zone: {reason}"));
             Plan::Fail(code)
         };
         if let Some(error) = signer.and_then(Signer::error) {
-            return refuse(
+            return reject(
                 ResponseCode::NotAuth,
                 &format!("its signature fails with {error:?}"),
             );
         }
-        if asked != Some(RecordType::SOA) {
+        if query_type != Some(RecordType::SOA) {
             if !options.allows(client) {
                 let reason =
                     "it is in neither dns_config.transfer.notify nor dns_config.transfer.allow";
-                return refuse(ResponseCode::Refused, reason);
+                return reject(ResponseCode::Refused, reason);
             }
             if options.key_name.is_some() && signer.is_none() {
-                return refuse(ResponseCode::Refused, "its request is not signed");
+                return reject(ResponseCode::Refused, "its request is not signed");
             }
         }
         let Some((serial, origin)) = origin(&self.0.reader.state(), settings) else {
             self.count("unpublished");
             return Plan::Fail(ResponseCode::ServFail);
         };
-        let theirs = request.authorities.iter().find_map(|it| match &it.data {
+        let secondary_serial = request.authorities.iter().find_map(|it| match &it.data {
             RData::SOA(soa) => Some(Serial(soa.serial)),
             _ => None,
         });
-        match (asked, theirs) {
+        match (query_type, secondary_serial) {
             (Some(RecordType::AXFR), _) if is_udp => {
-                refuse(ResponseCode::Refused, "AXFR needs TCP")
+                reject(ResponseCode::Refused, "AXFR needs TCP")
             }
             (Some(RecordType::AXFR), _) => Plan::Transfer(None),
             (Some(RecordType::IXFR), None) => Plan::Fail(ResponseCode::FormErr),
-            (Some(RecordType::IXFR), Some(theirs)) if serial.is_after(theirs) && !is_udp => {
-                Plan::Transfer(Some(theirs))
+            (Some(RecordType::IXFR), Some(secondary_serial))
+                if serial.is_after(secondary_serial) && !is_udp =>
+            {
+                Plan::Transfer(Some(secondary_serial))
             }
             // RFC 1995 §2: the SOA alone tells a secondary that it is up to date, or must retry
             // over TCP.
@@ -207,8 +212,8 @@ impl Primary {
             zone: &state.zone,
             serial,
         };
-        summary.follow(&content);
-        set_count(&self.0.figures.left_out, summary.left_out);
+        summary.advance(&content);
+        set_count(&self.0.metrics.omitted, summary.omitted);
         let difference = from.and_then(|from| Some((from, content.difference(from, &summary)?)));
         let soa = |serial| once(origin.soa(serial));
         let body: Box<dyn Iterator<Item = _>> = if let Some((from, difference)) = difference {
@@ -221,7 +226,7 @@ impl Primary {
             )
         } else {
             self.count("whole");
-            Box::new(content.whole(summary.targets()))
+            Box::new(content.all_records(summary.targets()))
         };
         drop(summary);
         let mut messages = response.stream(soa(serial).chain(body).chain(soa(serial)));
@@ -231,15 +236,19 @@ impl Primary {
     }
 
     fn count(&self, outcome: &'static str) {
-        self.0.figures.transfers.with([outcome]).inc();
+        self.0.metrics.transfers.with([outcome]).inc();
     }
 
     /// Counts a rejection, and logs it unless another one was logged recently.
-    fn warn(&self, message: std::fmt::Arguments<'_>) {
+    fn record_rejection(&self, message: std::fmt::Arguments<'_>) {
         self.count("refused");
-        let mut warned = self.0.warned.lock().expect("no holder of this lock panics");
-        if warned.is_none_or(|then| clock::now() - then >= WARNING_PAUSE) {
-            *warned = Some(clock::now());
+        let mut last_warning = self
+            .0
+            .last_warning
+            .lock()
+            .expect("no holder of this lock panics");
+        if last_warning.is_none_or(|then| clock::now() - then >= WARNING_INTERVAL) {
+            *last_warning = Some(clock::now());
             tracing::warn!("{message}");
         }
     }

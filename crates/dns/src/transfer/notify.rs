@@ -25,16 +25,16 @@ use super::{Primary, origin, records, tsig};
 use crate::config::settings::Settings;
 
 /// Timeout for the response to a NOTIFY, and the initial retry delay.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time between NOTIFY messages. After failures, Knot and NSD back off until one arrives.
-const REMINDER: Duration = Duration::from_secs(60);
+const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Primary {
     /// Starts notifying the secondaries in `settings`, from one of the `local` addresses. Restarts
     /// whenever `reloaded` changes.
-    pub fn notify(
+    pub fn start_notifying(
         &self,
-        own: Vec<IpAddr>,
+        local: Vec<IpAddr>,
         settings: Arc<ArcSwap<Settings>>,
         mut reloaded: watch::Receiver<impl Send + Sync + 'static>,
         tasks: &Tasks,
@@ -44,9 +44,10 @@ impl Primary {
             loop {
                 let settings = settings.load_full();
                 let each = settings.transfer.notify.iter();
-                let all = join_all(
-                    each.map(|to| primary.keep_notified(source(&own, *to), *to, &settings)),
-                );
+                let all =
+                    join_all(each.map(|to| {
+                        primary.notify_loop(source_address(&local, *to), *to, &settings)
+                    }));
                 tokio::select! {
                     _ = all, if !settings.transfer.notify.is_empty() => return,
                     open = reloaded.changed() => if open.is_err() { return },
@@ -56,8 +57,8 @@ impl Primary {
     }
 
     /// Notifies one secondary, forever.
-    async fn keep_notified(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
-        let (reader, scope) = (&self.0.reader, Versions::below("").into());
+    async fn notify_loop(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
+        let (reader, scope) = (&self.0.reader, Versions::prefix_scope("").into());
         // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
         let mut retry: Option<Duration> = None;
         loop {
@@ -69,14 +70,14 @@ impl Primary {
                 continue;
             };
             let sent = clock::now();
-            let answer = timeout(ANSWER_WAIT, exchange(from, to, &soa, settings)).await;
+            let answer = timeout(RESPONSE_TIMEOUT, exchange(from, to, &soa, settings)).await;
             let (outcome, failure) = match answer {
                 Ok(Ok(ResponseCode::NoError)) => ("accepted", None),
                 Ok(Ok(code)) => ("refused", Some(format!("it answers \"{code}\""))),
                 Ok(Err(error)) => ("unanswered", Some(error.to_string())),
                 Err(_) => ("unanswered", Some("it does not answer".to_owned())),
             };
-            self.0.figures.notifies.with([outcome]).inc();
+            self.0.metrics.notifies.with([outcome]).inc();
             match (&failure, retry) {
                 (Some(reason), None) => {
                     tracing::warn!("cannot notify the secondary {to}: {reason}");
@@ -84,23 +85,30 @@ impl Primary {
                 (None, Some(_)) => tracing::info!("the secondary {to} accepts NOTIFY again"),
                 _ => {}
             }
-            retry = failure.map(|_| retry.map_or(ANSWER_WAIT, |wait| REMINDER.min(wait * 2)));
+            retry = failure
+                .map(|_| retry.map_or(RESPONSE_TIMEOUT, |wait| MAX_NOTIFY_INTERVAL.min(wait * 2)));
             // Changes during the delay still wake the watcher, and are coalesced into the next
             // NOTIFY.
-            sleep_until(sent + settings.transfer.notify_pause).await;
-            drop(timeout_at(sent + retry.unwrap_or(REMINDER), watcher.changed()).await);
+            sleep_until(sent + settings.transfer.notify_interval).await;
+            drop(
+                timeout_at(
+                    sent + retry.unwrap_or(MAX_NOTIFY_INTERVAL),
+                    watcher.changed(),
+                )
+                .await,
+            );
         }
     }
 }
 
 /// Picks the DNS address to send from, since a secondary accepts a NOTIFY only from a primary's
 /// address.
-fn source(own: &[IpAddr], to: SocketAddr) -> IpAddr {
+fn source_address(local: &[IpAddr], to: SocketAddr) -> IpAddr {
     let reaches =
         |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());
-    let own = own.iter().filter(reaches);
+    let local = local.iter().filter(reaches);
     match (
-        own.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback()),
+        local.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback()),
         to,
     ) {
         (Some(ip), _) => *ip,
@@ -117,7 +125,7 @@ async fn exchange(
     settings: &Settings,
 ) -> io::Result<ResponseCode> {
     let id = rand::random();
-    let message = message(id, soa, settings).ok_or(io::ErrorKind::InvalidInput)?;
+    let message = encode_notify(id, soa, settings).ok_or(io::ErrorKind::InvalidInput)?;
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(to).await?;
     socket.send(&message).await?;
@@ -131,7 +139,7 @@ async fn exchange(
     }
 }
 
-fn message(id: u16, soa: &records::Record, settings: &Settings) -> Option<Vec<u8>> {
+fn encode_notify(id: u16, soa: &records::Record, settings: &Settings) -> Option<Vec<u8>> {
     let zone = Name::from_bytes(&settings.primary().wire).ok()?;
     let length = Restrict::new(u16::try_from(soa.rdata.len()).ok()?);
     let data = RData::read(&mut BinDecoder::new(&soa.rdata), RecordType::SOA, length).ok()?;
@@ -150,8 +158,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_notify_leaves_from_a_dns_address_that_reaches_the_secondary() {
-        for (own, to, expected) in [
+    fn notify_is_sent_from_a_dns_address_that_reaches_the_secondary() {
+        for (local, to, expected) in [
             ("127.0.0.1 10.0.0.1", "10.0.0.53:53", "10.0.0.1"),
             ("10.0.0.1 127.0.0.2", "127.0.0.1:53", "127.0.0.2"),
             ("10.0.0.1", "127.0.0.1:53", "10.0.0.1"),
@@ -159,8 +167,11 @@ mod tests {
             ("10.0.0.1 fd00::1", "[fd00::53]:53", "fd00::1"),
             ("0.0.0.0", "[fd00::53]:53", "::"),
         ] {
-            let own: Vec<_> = own.split(' ').map(|it| it.parse().unwrap()).collect();
-            assert_eq!(source(&own, to.parse().unwrap()).to_string(), expected);
+            let local: Vec<_> = local.split(' ').map(|it| it.parse().unwrap()).collect();
+            assert_eq!(
+                source_address(&local, to.parse().unwrap()).to_string(),
+                expected
+            );
         }
     }
 }

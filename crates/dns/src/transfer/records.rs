@@ -17,10 +17,10 @@ use herald_store::catalog::index::{InstanceView, NodeView, Target};
 use herald_store::zone::{Serial, Settings};
 use herald_types::{Datacenter, ServiceName};
 
-use crate::answer::records::zone::{self, SERVERS};
+use crate::answer::records::zone::{self, SERVER_SERVICE};
 use crate::config::ttls::ServiceTtls;
 use crate::wire::encode::rtype;
-use crate::wire::name::{LABEL_OCTETS_MAX, NAME_OCTETS_MAX};
+use crate::wire::name::{MAX_LABEL_BYTES, MAX_NAME_BYTES};
 
 /// The priority of every SRV record.
 const PRIORITY: u16 = 1;
@@ -43,7 +43,7 @@ pub(super) struct ServiceRecords {
     /// The addresses whose `addr` names are targets of its SRV records.
     pub(super) targets: BTreeSet<IpAddr>,
     /// Number of instances that the record limit omits from the SRV records of its untagged name.
-    pub(super) left_out: usize,
+    pub(super) omitted: usize,
 }
 
 /// A type and its RDATA, which several names share.
@@ -105,36 +105,38 @@ impl Origin {
         instances: &[Arc<InstanceView>],
     ) -> ServiceRecords {
         let name = name.as_str().to_ascii_lowercase();
-        let mut made = ServiceRecords::default();
+        let mut built = ServiceRecords::default();
         // In a query a dot separates tags, so a service with a dot in its name cannot be queried.
         if !is_literal(&name) || name.contains('.') {
-            return made;
+            return built;
         }
-        let ttl = self.ttls.of(name.as_bytes());
+        let ttl = self.ttls.get(name.as_bytes());
         let own_names = self.with_datacenter(format!("{name}.service"));
-        let own_names = own_names.map(|it| self.whole_name(&it));
+        let own_names = own_names.map(|it| self.full_name(&it));
         let endpoint = |view| self.endpoint(view, &own_names);
         let endpoints: Vec<_> = instances.iter().map(|view| endpoint(view)).collect();
         for (tag, group) in by_tag(&name, &endpoints) {
-            let (srv, left_out) = self.srv(&group, &mut made.targets);
+            let (srv, omitted) = self.srv(&group, &mut built.targets);
             let addresses = self.addresses(&group);
             let is_alias = addresses.iter().any(|(rtype, _)| *rtype == rtype::CNAME);
             let (plain, srv_only) = self.names(&name, tag.as_deref());
             let beside = if is_alias { &[][..] } else { &srv };
-            made.records
+            built
+                .records
                 .extend(self.records(plain, &[&addresses, beside].concat(), ttl));
-            made.records.extend(self.records(srv_only, &srv, ttl));
+            built.records.extend(self.records(srv_only, &srv, ttl));
             if tag.is_none() {
-                made.left_out = left_out;
+                built.omitted = omitted;
             }
-            if tag.is_none() && name.as_bytes() == SERVERS && !is_alias {
+            if tag.is_none() && name.as_bytes() == SERVER_SERVICE && !is_alias {
                 let ttl = self.settings.node_ttl;
-                made.records
+                built
+                    .records
                     .extend(self.records(["ns".to_owned()], &addresses, ttl));
             }
         }
-        made.records.sort_unstable();
-        made
+        built.records.sort_unstable();
+        built
     }
 
     /// Lists the names of a service or of one of its tags: those with addresses, and those of RFC 2782.
@@ -177,7 +179,7 @@ impl Origin {
         let node = &view.node;
         let node_name = || {
             let name = format!("{}.node.{}", node.name, self.datacenter);
-            self.whole_name(&name)
+            self.full_name(&name)
                 .filter(|_| is_literal(node.name.as_str()))
         };
         let mut endpoint = Endpoint {
@@ -185,13 +187,13 @@ impl Origin {
             ips: [view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6)],
             host: view.host(),
             srv: None,
-            named: None,
+            target_address: None,
         };
         let target = match &view.target {
             Target::V4(_) | Target::V6(_) => {
-                endpoint.named = view.any();
+                endpoint.target_address = view.any();
                 view.any()
-                    .and_then(|ip| self.whole_name(&self.address_name(ip)))
+                    .and_then(|ip| self.full_name(&self.address_name(ip)))
             }
             // An instance whose host name is the service's own name resolves to its node.
             Target::Host(host) if is_own(host) => {
@@ -212,34 +214,34 @@ impl Origin {
     /// Selects a group's SRV records and adds their addresses to `targets`. Also returns how many
     /// were omitted.
     fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> (Vec<Data>, usize) {
-        let all = trusted_first(group, |it| Some((it.srv.clone()?, it.named)));
-        let (chosen, left_out) = self.limit(all, |(rdata, _)| rdata);
+        let all = reachable_first(group, |it| Some((it.srv.clone()?, it.target_address)));
+        let (chosen, omitted) = self.limit(all, |(rdata, _)| rdata);
         targets.extend(chosen.iter().filter_map(|(_, named)| *named));
         let data = chosen.into_iter().map(|(rdata, _)| (rtype::SRV, rdata));
-        (data.collect(), left_out)
+        (data.collect(), omitted)
     }
 
     /// Selects a group's A and AAAA records, or its CNAME if it has only host names.
     fn addresses(&self, group: &[&Endpoint<'_>]) -> Vec<Data> {
-        let has_ip = trusted_first(group, |it| Some(it.ips != [None, None]));
+        let has_ip = reachable_first(group, |it| Some(it.ips != [None, None]));
         if !has_ip.contains(&true) {
-            let hosts = trusted_first(group, |it| it.host.map(alias));
+            let hosts = reachable_first(group, |it| it.host.map(alias));
             return hosts.into_iter().take(1).collect();
         }
-        let family = |place: usize| trusted_first(group, |it| it.ips[place].map(address));
-        let chosen = [0, 1].map(|place| self.limit(family(place), |(_, rdata)| rdata).0);
+        let family = |index: usize| reachable_first(group, |it| it.ips[index].map(address));
+        let chosen = [0, 1].map(|index| self.limit(family(index), |(_, rdata)| rdata).0);
         chosen.concat()
     }
 
-    /// Retains the first `records_max` items, ordered by a hash of their RDATA. That spreads the
+    /// Retains the first `max_records` items, ordered by a hash of their RDATA. That spreads the
     /// selection across networks, and adding or removing one instance replaces at most one record.
     fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
-        let left_out = all.len().saturating_sub(self.settings.records_max.into());
-        if left_out > 0 {
+        let omitted = all.len().saturating_sub(self.settings.max_records.into());
+        if omitted > 0 {
             all.sort_by_cached_key(|it| crc32c::crc32c(rdata(it)));
-            all.truncate(all.len() - left_out);
+            all.truncate(all.len() - omitted);
         }
-        (all, left_out)
+        (all, omitted)
     }
 
     /// Builds a record for each combination of `names` and `data`, skipping names that cannot be
@@ -269,7 +271,7 @@ impl Origin {
         )
     }
 
-    fn whole_name(&self, dotted: &str) -> Option<Vec<u8>> {
+    fn full_name(&self, dotted: &str) -> Option<Vec<u8>> {
         Some([&self.labels(dotted)?, &*self.zone].concat())
     }
 
@@ -277,11 +279,11 @@ impl Origin {
     fn labels(&self, dotted: &str) -> Option<Vec<u8>> {
         let mut wire = Vec::with_capacity(dotted.len() + 1);
         for label in dotted.split('.') {
-            let fits = (1..=LABEL_OCTETS_MAX).contains(&label.len());
+            let fits = (1..=MAX_LABEL_BYTES).contains(&label.len());
             wire.push(u8::try_from(label.len()).ok().filter(|_| fits)?);
-            wire.extend(label.bytes().map(|octet| octet.to_ascii_lowercase()));
+            wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
         }
-        (wire.len() + self.zone.len() <= NAME_OCTETS_MAX).then_some(wire)
+        (wire.len() + self.zone.len() <= MAX_NAME_BYTES).then_some(wire)
     }
 }
 
@@ -294,7 +296,7 @@ struct Endpoint<'a> {
     /// RDATA of its SRV record.
     srv: Option<Arc<[u8]>>,
     /// The address whose `addr` name is the target of that record.
-    named: Option<IpAddr>,
+    target_address: Option<IpAddr>,
 }
 
 /// Groups the instances of a service by tag. The `None` group holds all of them.
@@ -317,12 +319,14 @@ fn by_tag<'a, 'v>(
 
 /// Collects the distinct values of the instances, sorted. Instances on unreachable nodes are used
 /// only if no other has a value.
-fn trusted_first<'v, T: Ord>(
+fn reachable_first<'v, T: Ord>(
     group: &[&Endpoint<'v>],
     value: impl Fn(&Endpoint<'v>) -> Option<T>,
 ) -> Vec<T> {
-    let values = |doubted| -> Vec<T> {
-        let members = group.iter().filter(|it| it.view.doubted == doubted);
+    let values = |is_unreachable| -> Vec<T> {
+        let members = group
+            .iter()
+            .filter(|it| it.view.unreachable == is_unreachable);
         members
             .filter_map(|it| value(it))
             .sorted()

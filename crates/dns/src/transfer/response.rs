@@ -7,16 +7,16 @@ use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
 use super::records::Record;
 use super::tsig::Signer;
 use crate::config::settings::Settings;
-use crate::wire::question::{CLASS_IN, HEADER_OCTETS};
+use crate::wire::question::{CLASS_IN, HEADER_BYTES};
 
 /// Size at which a message takes no further record. Any name that starts below it is within reach
 /// of a pointer.
-const MESSAGE_OCTETS: usize = 16_000;
+const MESSAGE_BYTES: usize = 16_000;
 /// The two high bits that make an offset a pointer (RFC 1035 §4.1.4).
 const POINTER: u16 = 0xc000;
 /// Header offsets of the answer count and the additional count.
-const ANSWERS: usize = 6;
-const ADDITIONALS: usize = 10;
+const ANSWER_COUNT_OFFSET: usize = 6;
+const ADDITIONAL_COUNT_OFFSET: usize = 10;
 
 /// The response to one request. Each of its messages repeats the question, whose name is the zone.
 pub(super) struct Response {
@@ -49,9 +49,11 @@ impl Response {
     }
 
     /// Encodes a message with one record, or an empty one with TC if that would exceed `max_bytes`.
-    pub(super) fn single(mut self, record: Record, octets_max: u16) -> Option<Vec<u8>> {
-        let message = self.unsigned(&mut std::iter::once(record).peekable())?;
-        if message.len() + self.signer.as_ref().map_or(0, Signer::octets) <= octets_max.into() {
+    pub(super) fn single(mut self, record: Record, max_bytes: u16) -> Option<Vec<u8>> {
+        let message = self.encode_unsigned(&mut std::iter::once(record).peekable())?;
+        if message.len() + self.signer.as_ref().map_or(0, Signer::max_record_len)
+            <= max_bytes.into()
+        {
             return self.sign(message);
         }
         self.empty.metadata.truncation = true;
@@ -66,19 +68,22 @@ impl Response {
         let mut records = records.peekable();
         std::iter::from_fn(move || {
             records.peek()?;
-            let message = self.unsigned(&mut records)?;
+            let message = self.encode_unsigned(&mut records)?;
             self.sign(message)
         })
     }
 
     /// Fills one message by hand, because hickory would search all earlier names for each name that
     /// it compresses.
-    fn unsigned(&self, records: &mut Peekable<impl Iterator<Item = Record>>) -> Option<Vec<u8>> {
+    fn encode_unsigned(
+        &self,
+        records: &mut Peekable<impl Iterator<Item = Record>>,
+    ) -> Option<Vec<u8>> {
         let mut message = self.empty.to_vec().ok()?;
         // An OPT record without options is 11 bytes long, and must come after the answers.
         let opt = message.split_off(message.len() - self.empty.edns.as_ref().map_or(0, |_| 11));
         let (mut count, mut previous) = (0_u16, None);
-        while let Some(record) = records.next_if(|_| message.len() < MESSAGE_OCTETS) {
+        while let Some(record) = records.next_if(|_| message.len() < MESSAGE_BYTES) {
             // A repeated owner is a pointer to the previous one. A new owner is its labels, then a
             // pointer to the zone in the question.
             let offset = match &previous {
@@ -88,7 +93,7 @@ impl Response {
                 _ => {
                     previous = Some((record.owner.clone(), message.len()));
                     message.extend_from_slice(&record.owner);
-                    HEADER_OCTETS
+                    HEADER_BYTES
                 }
             };
             let pointer = POINTER | u16::try_from(offset).ok()?;
@@ -103,21 +108,21 @@ impl Response {
             count += 1;
         }
         message.extend(opt);
-        add_to_count(&mut message, ANSWERS, count)?;
+        add_to_count(&mut message, ANSWER_COUNT_OFFSET, count)?;
         Some(message)
     }
 
     fn sign(&mut self, mut message: Vec<u8>) -> Option<Vec<u8>> {
         if let Some(signer) = &mut self.signer {
             message.extend(signer.sign(&message)?);
-            add_to_count(&mut message, ADDITIONALS, 1)?;
+            add_to_count(&mut message, ADDITIONAL_COUNT_OFFSET, 1)?;
         }
         Some(message)
     }
 }
 
-fn add_to_count(message: &mut [u8], offset: usize, more: u16) -> Option<()> {
+fn add_to_count(message: &mut [u8], offset: usize, amount: u16) -> Option<()> {
     let count = message.get_mut(offset..)?.first_chunk_mut()?;
-    *count = (u16::from_be_bytes(*count) + more).to_be_bytes();
+    *count = (u16::from_be_bytes(*count) + amount).to_be_bytes();
     Some(())
 }

@@ -30,7 +30,11 @@ pub(super) struct Signer {
 
 impl Signer {
     /// Verifies `request`, which was decoded from `bytes`. Returns `None` if it is not signed.
-    pub(super) fn of(request: &Message, octets: &[u8], key: Option<TSigner>) -> Option<Self> {
+    pub(super) fn for_request(
+        request: &Message,
+        bytes: &[u8],
+        key: Option<TSigner>,
+    ) -> Option<Self> {
         let mut previous = request.signature()?.clone();
         let tsig = &mut previous.data;
         let key = key
@@ -41,7 +45,7 @@ impl Signer {
             None => (None, Some(TsigError::BadKey)),
             // No real clock is this early, and hickory subtracts the fudge from the time.
             Some(_) if tsig.time < tsig.fudge.into() => (None, Some(TsigError::BadSig)),
-            Some(key) if key.verify_message_byte(octets, None, true).is_err() => {
+            Some(key) if key.verify_message_byte(bytes, None, true).is_err() => {
                 (None, Some(TsigError::BadSig))
             }
             Some(key) => (Some(key), (!is_in_time).then_some(TsigError::BadTime)),
@@ -60,7 +64,7 @@ impl Signer {
     }
 
     /// Returns the maximum number of bytes that the TSIG record adds to a message.
-    pub(super) fn octets(&self) -> usize {
+    pub(super) fn max_record_len(&self) -> usize {
         // The fixed fields, the algorithm name and the MAC take 71 bytes.
         self.previous.name.len() + 1 + 71
     }
@@ -72,7 +76,7 @@ impl Signer {
         (tsig.time, tsig.fudge, tsig.other) = (now(), FUDGE, Vec::new());
         if tsig.error == Some(TsigError::BadTime) {
             // RFC 8945 §5.2.3: sign the client's time, and report the server's.
-            (tsig.time, tsig.other) = (before.time, time_octets(now()).to_vec());
+            (tsig.time, tsig.other) = (before.time, encode_time(now()).to_vec());
         }
         if let Some(key) = &self.key {
             let signed = if self.is_first {
@@ -81,17 +85,17 @@ impl Signer {
                 // RFC 8945 §5.3.1: later messages sign the previous MAC, their own bytes and the
                 // timers.
                 let length = u16::try_from(before.mac.len()).ok()?.to_be_bytes();
-                let (time, fudge) = (time_octets(tsig.time), FUDGE.to_be_bytes());
+                let (time, fudge) = (encode_time(tsig.time), FUDGE.to_be_bytes());
                 [&length[..], &before.mac, message, &time, &fudge].concat()
             };
             tsig.mac = key.sign(&signed).ok()?;
         }
         (self.previous, self.is_first) = (make_tsig_record(name, tsig), false);
-        let mut octets = Vec::new();
-        let mut encoder = BinEncoder::new(&mut octets);
+        let mut bytes = Vec::new();
+        let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_name_encoding(NameEncoding::Uncompressed);
         self.previous.emit(&mut encoder).ok()?;
-        Some(octets)
+        Some(bytes)
     }
 }
 
@@ -100,7 +104,7 @@ pub(super) fn now() -> u64 {
     clock::since_epoch().as_secs()
 }
 
-fn time_octets(seconds: u64) -> [u8; 6] {
+fn encode_time(seconds: u64) -> [u8; 6] {
     let [_, _, low @ ..] = seconds.to_be_bytes();
     low
 }

@@ -18,7 +18,7 @@ pub struct Freshness {
     loaded: SetOnce<()>,
     /// Milliseconds from `start` to the last contact with a leader, or [`LEADING`].
     #[default(AtomicI64::new(LEADING))]
-    heard: AtomicI64,
+    last_contact: AtomicI64,
     #[default(clock::monotonic())]
     start: Instant,
 }
@@ -27,7 +27,7 @@ impl Freshness {
     /// The maximum age, used for a server that has not heard from any leader since it started. It
     /// is below the default of `max_stale`, so that such a server does not hold queries to wait for
     /// a leader.
-    pub const UNHEARD: Duration = Duration::from_secs(365 * 24 * 3_600);
+    pub const MAX_AGE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
     /// Creates a tracker with no state loaded. The server counts as the leader until told
     /// otherwise.
@@ -51,21 +51,21 @@ impl Freshness {
     }
 
     /// Waits until the initial state is loaded, or until `deadline`.
-    pub(crate) async fn loaded_by(&self, limit: tokio::time::Instant) {
+    pub(crate) async fn wait_until_loaded(&self, deadline: tokio::time::Instant) {
         if !self.is_loaded() {
-            drop(tokio::time::timeout_at(limit, self.loaded.wait()).await);
+            drop(tokio::time::timeout_at(deadline, self.loaded.wait()).await);
         }
     }
 
     /// Marks this server as the leader, whose answers are never stale.
-    pub fn lead(&self) {
-        self.heard.store(LEADING, Ordering::Relaxed);
+    pub fn set_leader(&self) {
+        self.last_contact.store(LEADING, Ordering::Relaxed);
     }
 
     /// Marks this server as a follower whose last contact with the leader was `ago`.
-    pub fn heard(&self, ago: Duration) {
-        let then = self.now().saturating_sub(millis(ago.min(Self::UNHEARD)));
-        self.heard.store(then, Ordering::Relaxed);
+    pub fn set_last_contact(&self, ago: Duration) {
+        let then = self.now().saturating_sub(millis(ago.min(Self::MAX_AGE)));
+        self.last_contact.store(then, Ordering::Relaxed);
     }
 
     fn now(&self) -> i64 {
@@ -78,14 +78,14 @@ impl Freshness {
     }
 
     /// Returns whether this server is the leader, so that its answers are never stale.
-    pub fn leads(&self) -> bool {
-        self.heard.load(Ordering::Relaxed) == LEADING
+    pub fn is_leader(&self) -> bool {
+        self.last_contact.load(Ordering::Relaxed) == LEADING
     }
 
     /// Returns the time since the last contact with a leader. On the leader it returns zero without
     /// reading a clock.
     pub fn age(&self) -> Duration {
-        match self.heard.load(Ordering::Relaxed) {
+        match self.last_contact.load(Ordering::Relaxed) {
             LEADING => Duration::ZERO,
             then => {
                 let age = self.now().saturating_sub(then);
@@ -104,15 +104,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_stale_from_the_last_word_of_its_leader() {
+    fn age_counts_from_last_leader_contact() {
         let freshness = Freshness::new();
         assert!(!freshness.is_loaded());
         assert_eq!(freshness.age(), Duration::ZERO);
-        freshness.heard(Duration::from_secs(6));
+        freshness.set_last_contact(Duration::from_secs(6));
         assert!(freshness.age() >= Duration::from_secs(6));
-        freshness.heard(Duration::MAX);
-        assert!(freshness.age() < 2 * Freshness::UNHEARD);
-        freshness.lead();
+        freshness.set_last_contact(Duration::MAX);
+        assert!(freshness.age() < 2 * Freshness::MAX_AGE);
+        freshness.set_leader();
         assert_eq!(freshness.age(), Duration::ZERO);
         assert!(Freshness::fresh().is_loaded());
     }

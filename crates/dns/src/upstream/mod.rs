@@ -7,8 +7,8 @@
 //! **Invariant**: an answer is built from memory and these results, once every miss has been
 //! resolved.
 
-pub(crate) mod foreign;
 pub(crate) mod freshness;
+pub(crate) mod remote_dc;
 
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -20,25 +20,25 @@ use smart_default::SmartDefault;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
+use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::query::{ExecuteRequest, QueryInstances};
-use herald_api::turns::Turns;
-use herald_api::{Api, MethodError, Presence, ViewKey, Views, WantError};
+use herald_api::{Api, MethodError, Presence, ViewError, ViewKey, Views};
 use herald_base::clock;
 use herald_types::{Consistency, Datacenter, RequestContext};
 
-use self::foreign::{Datacenters, LIST_TIME};
+use self::remote_dc::{Datacenters, LIST_TTL};
 use crate::config::settings::Settings;
-use crate::wire::edns::Code;
+use crate::wire::edns::EdeCode;
 
 /// Maximum number of upstream lookups per query, covering the possible readings of a name and the
 /// names in an alias chain.
-const ASKED_MAX: usize = 16;
+const MAX_LOOKUPS: usize = 16;
 /// Maximum number of instances taken from a prepared query. No message can hold more records.
-const INSTANCES_MAX: i64 = 4_096;
+const MAX_INSTANCES: i64 = 4_096;
 /// Maximum number of concurrent prepared queries, so that other names still get slow path capacity.
-const QUERIES_MAX: usize = 256;
+const MAX_PREPARED_QUERIES: usize = 256;
 /// Extra time allowed for an answer that may need another datacenter.
-pub(super) const WAN_TIME: Duration = Duration::from_millis(900);
+pub(super) const WAN_EXTRA_TIME: Duration = Duration::from_millis(900);
 /// Maximum wait per datacenter during failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -47,22 +47,22 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Upstream {
     /// There is no upstream, so answers come from memory only.
     #[default]
-    Nobody,
+    Absent,
     /// The leader, through this server's API, once the server has joined the cluster.
-    Leader(Arc<OnceLock<Api>>, QueryRoom),
+    Leader(Arc<OnceLock<Api>>, PreparedQueryLimiter),
     /// The servers, through the client agent's views and API.
-    Servers(Views, Arc<Api>, QueryRoom),
+    Servers(Views, Arc<Api>, PreparedQueryLimiter),
 }
 
 /// Limits concurrent prepared queries. Clones share the limit.
 #[derive(Clone, Debug, SmartDefault)]
-pub struct QueryRoom {
-    turns: Turns,
-    #[default(Arc::new(Semaphore::new(QUERIES_MAX)))]
-    places: Arc<Semaphore>,
+pub struct PreparedQueryLimiter {
+    encode_limiter: EncodeLimiter,
+    #[default(Arc::new(Semaphore::new(MAX_PREPARED_QUERIES)))]
+    permits: Arc<Semaphore>,
     /// Separate permits for queries to remote datacenters, which may not respond.
-    #[default(Arc::new(Semaphore::new(QUERIES_MAX / 2)))]
-    foreign_places: Arc<Semaphore>,
+    #[default(Arc::new(Semaphore::new(MAX_PREPARED_QUERIES / 2)))]
+    remote_permits: Arc<Semaphore>,
 }
 
 /// What must be fetched from the upstream before a query can be answered.
@@ -73,23 +73,23 @@ pub enum LookupMiss {
     /// A name that may be missing from memory.
     Name {
         /// The service, node or address.
-        wanted: ViewKey,
+        key: ViewKey,
         /// Whether the result must reflect the leader's state, whatever is in memory.
         fresh: bool,
     },
     /// The result of a prepared query.
-    Query(Box<QueryCall>),
+    PreparedQuery(Box<PreparedQueryCall>),
     /// The list of the datacenters, on a client agent.
     Datacenters,
     /// A name that may be missing from the views of a remote datacenter.
-    Foreign(ForeignName),
+    Remote(RemoteName),
 }
 
 /// A service or node in a remote datacenter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForeignName {
+pub struct RemoteName {
     pub(super) datacenter: Datacenter,
-    pub(super) wanted: ViewKey,
+    pub(super) key: ViewKey,
     /// Whether the result must reflect the state of that datacenter's leader.
     pub(super) fresh: bool,
     /// Whether more datacenters may have to be tried after this one.
@@ -98,7 +98,7 @@ pub struct ForeignName {
 
 /// A request to execute a prepared query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QueryCall {
+pub struct PreparedQueryCall {
     name: String,
     client: IpAddr,
     /// The datacenter that has the query.
@@ -111,7 +111,7 @@ pub struct QueryCall {
     allow_stale: bool,
 }
 
-impl QueryCall {
+impl PreparedQueryCall {
     pub(super) fn new(name: String, client: IpAddr, settings: &Settings, fresh: bool) -> Self {
         let agent = String::from_utf8_lossy(&settings.node_folded).into_owned();
         Self {
@@ -131,11 +131,11 @@ impl QueryCall {
     clippy::struct_excessive_bools,
     reason = "each is an independent result"
 )]
-pub struct UpstreamFacts {
+pub struct UpstreamResults {
     pub(super) names: Vec<(ViewKey, Presence)>,
-    pub(super) leader: Leader,
+    pub(super) leader: LeaderSync,
     /// Whether there is no upstream to ask for names.
-    pub(super) alone: bool,
+    pub(super) no_upstream: bool,
     /// Whether the prepared query that the name refers to has been executed.
     pub(super) has_run_query: bool,
     /// Its result; `None` if there is no such query.
@@ -143,28 +143,28 @@ pub struct UpstreamFacts {
     /// Whether the servers have just listed the datacenters.
     pub(super) has_datacenters: bool,
     /// The results from remote datacenters.
-    foreign: Vec<(Datacenter, Self)>,
+    remote: Vec<(Datacenter, Self)>,
     /// Whether this datacenter failed to respond.
-    is_lost: bool,
+    is_unreachable: bool,
 }
 
 /// The outcome of catching up with the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Leader {
+pub(super) enum LeaderSync {
     #[default]
-    NotAsked,
+    NotAttempted,
     /// Memory has caught up with the leader.
-    Followed,
+    CaughtUp,
     /// The leader could not be reached, so memory may be stale.
-    Lost,
+    Unreachable,
 }
 
-impl UpstreamFacts {
+impl UpstreamResults {
     /// Returns the empty results of an agent that has no upstream.
-    pub(super) fn alone() -> Self {
+    pub(super) fn without_upstream() -> Self {
         Self {
-            leader: Leader::Lost,
-            alone: true,
+            leader: LeaderSync::Unreachable,
+            no_upstream: true,
             has_run_query: true,
             has_datacenters: true,
             ..Self::default()
@@ -172,136 +172,149 @@ impl UpstreamFacts {
     }
 
     /// Returns the results from a remote datacenter.
-    pub(super) fn of(&self, datacenter: &Datacenter) -> &Self {
-        static NONE: LazyLock<UpstreamFacts> = LazyLock::new(UpstreamFacts::default);
-        let found = self.foreign.iter().find(|(name, _)| name == datacenter);
-        found.map_or(&NONE, |(_, facts)| facts)
+    pub(super) fn for_datacenter(&self, datacenter: &Datacenter) -> &Self {
+        static NONE: LazyLock<UpstreamResults> = LazyLock::new(UpstreamResults::default);
+        let found = self.remote.iter().find(|(name, _)| name == datacenter);
+        found.map_or(&NONE, |(_, results)| results)
     }
 
     /// Returns whether the datacenter failed to respond. It is not tried again for this query.
-    pub(super) fn is_lost(&self) -> bool {
-        self.is_lost
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.is_unreachable
     }
 
     /// Looks up a name in a remote datacenter and records the outcome.
-    async fn ask(&mut self, datacenters: &Datacenters, name: ForeignName, limit: Instant) {
-        let ForeignName {
+    async fn fetch_remote(
+        &mut self,
+        datacenters: &Datacenters,
+        name: RemoteName,
+        deadline: Instant,
+    ) {
+        let RemoteName {
             datacenter,
-            wanted,
+            key,
             fresh,
             is_failover,
         } = name;
-        let limit = if is_failover {
-            limit.min(clock::now() + FAILOVER_TIMEOUT)
+        let deadline = if is_failover {
+            deadline.min(clock::now() + FAILOVER_TIMEOUT)
         } else {
-            limit
+            deadline
         };
-        let want = |wanted| datacenters.want(&datacenter, wanted, fresh, limit);
+        let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
         // Prefetch the alternative spelling, which would otherwise cost a second round trip.
-        let other = OptionFuture::from(respelled(&wanted).filter(|_| !fresh).map(want));
+        let other = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
         let presence = tokio::select! {
             biased;
-            presence = want(wanted.clone()) => presence,
+            presence = fetch(key.clone()) => presence,
             never = other.then(|_| future::pending()) => never,
         };
-        let mut facts = self.of(&datacenter).clone();
+        let mut results = self.for_datacenter(&datacenter).clone();
         match presence {
-            Some(presence) => facts.names.push((wanted, presence)),
-            None if fresh => (facts.leader, facts.names) = (Leader::Lost, Vec::new()),
+            Some(presence) => results.names.push((key, presence)),
+            None if fresh => {
+                (results.leader, results.names) = (LeaderSync::Unreachable, Vec::new())
+            }
             None => {
-                facts.is_lost = true;
+                results.is_unreachable = true;
                 // The spelling with `_` for `-` may be in memory.
-                facts
+                results
                     .names
-                    .extend(respelled(&wanted).map(|_| (wanted, Presence::Missing)));
+                    .extend(with_underscores(&key).map(|_| (key, Presence::Missing)));
             }
         }
-        self.foreign.retain(|(name, _)| *name != datacenter);
-        self.foreign.push((datacenter, facts));
+        self.remote.retain(|(name, _)| *name != datacenter);
+        self.remote.push((datacenter, results));
     }
 }
 
 impl Upstream {
     /// Calls `attempt` until it produces an answer, fetching whatever it reports as missing. Gives
-    /// up at `deadline`, or [`WAN_TIME`] later if remote datacenters may be involved. The error is
+    /// up at `deadline`, or [`WAN_EXTRA_TIME`] later if remote datacenters may be involved. The error is
     /// the extended error code for the SERVFAIL.
-    pub(super) async fn settle<T>(
+    pub(super) async fn resolve<T>(
         &self,
         datacenters: &Datacenters,
-        limit: Instant,
-        mut attempt: impl FnMut(&UpstreamFacts) -> Result<Option<T>, LookupMiss> + Send,
-    ) -> Result<T, Code> {
-        let mut known = match self {
-            Self::Nobody => UpstreamFacts::alone(),
-            Self::Leader(..) | Self::Servers(..) => UpstreamFacts::default(),
+        deadline: Instant,
+        mut attempt: impl FnMut(&UpstreamResults) -> Result<Option<T>, LookupMiss> + Send,
+    ) -> Result<T, EdeCode> {
+        let mut results = match self {
+            Self::Absent => UpstreamResults::without_upstream(),
+            Self::Leader(..) | Self::Servers(..) => UpstreamResults::default(),
         };
-        let far = limit + WAN_TIME;
-        for _ in 0..ASKED_MAX {
-            match attempt(&known) {
-                Ok(answer) => return answer.ok_or(Code::NoReachableAuthority),
-                Err(LookupMiss::Freshness) => known.leader = self.catch_up(limit).await,
-                Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TIME, limit).await => {
-                    known.has_datacenters = true;
+        let wan_deadline = deadline + WAN_EXTRA_TIME;
+        for _ in 0..MAX_LOOKUPS {
+            match attempt(&results) {
+                Ok(answer) => return answer.ok_or(EdeCode::NoReachableAuthority),
+                Err(LookupMiss::Freshness) => results.leader = self.catch_up(deadline).await,
+                Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TTL, deadline).await => {
+                    results.has_datacenters = true;
                 }
                 Err(LookupMiss::Datacenters) => {
-                    return attempt(&known).ok().flatten().ok_or(Code::NotReady);
+                    return attempt(&results).ok().flatten().ok_or(EdeCode::NotReady);
                 }
-                Err(LookupMiss::Foreign(name)) => known.ask(datacenters, name, far).await,
+                Err(LookupMiss::Remote(name)) => {
+                    results.fetch_remote(datacenters, name, wan_deadline).await
+                }
                 // Reserve half the time for a stale result, if that is allowed. Otherwise use all
                 // of it: a failover spends a second on each unresponsive datacenter.
-                Err(LookupMiss::Query(call)) if call.fresh => {
+                Err(LookupMiss::PreparedQuery(call)) if call.fresh => {
                     let now = clock::now();
                     let attempts = if call.allow_stale { 2 } else { 1 };
-                    match self.run(&call, now + (far - now) / attempts).await {
-                        Ok(result) => (known.has_run_query, known.query) = (true, result),
-                        Err(_) => known.leader = Leader::Lost,
+                    match self
+                        .execute_prepared(&call, now + (wan_deadline - now) / attempts)
+                        .await
+                    {
+                        Ok(result) => (results.has_run_query, results.query) = (true, result),
+                        Err(_) => results.leader = LeaderSync::Unreachable,
                     }
                 }
-                Err(LookupMiss::Query(call)) => {
-                    (known.has_run_query, known.query) = (true, self.run(&call, far).await?);
+                Err(LookupMiss::PreparedQuery(call)) => {
+                    (results.has_run_query, results.query) =
+                        (true, self.execute_prepared(&call, wan_deadline).await?);
                 }
-                Err(LookupMiss::Name { wanted, fresh }) => {
+                Err(LookupMiss::Name { key, fresh }) => {
                     // Later queries for the name skip the slow path, so its failover must be loaded
                     // too.
-                    let want = self.want(datacenters, wanted.clone(), fresh, limit);
-                    match datacenters.with_failovers(want, limit).await {
-                        Ok(presence) => known.names.push((wanted, presence)),
+                    let fetch = self.fetch_name(datacenters, key.clone(), fresh, deadline);
+                    match datacenters.with_failovers(fetch, deadline).await {
+                        Ok(presence) => results.names.push((key, presence)),
                         // Without a leader, start over and settle for stale data.
                         Err(_) if fresh => {
-                            known.leader = Leader::Lost;
-                            known.names.clear();
+                            results.leader = LeaderSync::Unreachable;
+                            results.names.clear();
                         }
                         // The spelling with `_` for `-` may be in memory, in which case no server
                         // is needed.
-                        Err(unanswered) if respelled(&wanted).is_some() => {
-                            known.names.push((wanted, Presence::Missing));
-                            return attempt(&known).ok().flatten().ok_or(unanswered);
+                        Err(code) if with_underscores(&key).is_some() => {
+                            results.names.push((key, Presence::Missing));
+                            return attempt(&results).ok().flatten().ok_or(code);
                         }
-                        Err(unanswered) => return Err(unanswered),
+                        Err(code) => return Err(code),
                     }
                 }
             }
         }
-        Err(Code::NoReachableAuthority)
+        Err(EdeCode::NoReachableAuthority)
     }
 
     /// Executes a prepared query on a server. Returns `None` if there is no such query.
-    pub(super) async fn run(
+    pub(super) async fn execute_prepared(
         &self,
-        call: &QueryCall,
-        limit: Instant,
-    ) -> Result<Option<QueryInstances>, Code> {
-        let (api, room) = match self {
-            Self::Nobody => return Ok(None),
-            Self::Leader(api, room) => (api.get().ok_or(Code::NotReady)?, room),
-            Self::Servers(_, api, room) => (&**api, room),
+        call: &PreparedQueryCall,
+        deadline: Instant,
+    ) -> Result<Option<QueryInstances>, EdeCode> {
+        let (api, limiter) = match self {
+            Self::Absent => return Ok(None),
+            Self::Leader(api, limiter) => (api.get().ok_or(EdeCode::NotReady)?, limiter),
+            Self::Servers(_, api, limiter) => (&**api, limiter),
         };
-        let (places, failure) = if call.datacenter == *api.datacenter() {
-            (&room.places, Code::NotReady)
+        let (permits, failure) = if call.datacenter == *api.datacenter() {
+            (&limiter.permits, EdeCode::NotReady)
         } else {
-            (&room.foreign_places, Code::NoReachableAuthority)
+            (&limiter.remote_permits, EdeCode::NoReachableAuthority)
         };
-        let _place = places.try_acquire().map_err(|_| failure)?;
+        let _permit = permits.try_acquire().map_err(|_| failure)?;
         let context = RequestContext {
             datacenter: Some(call.datacenter.clone()),
             consistency: if call.fresh {
@@ -313,56 +326,65 @@ impl Upstream {
         };
         let mut request = ExecuteRequest {
             name: call.name.as_str().into(),
-            limit: INSTANCES_MAX,
+            limit: MAX_INSTANCES,
             ..ExecuteRequest::default()
         };
         request.source.ip = call.client.to_string().into();
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
-        let own = api.translates().then(|| api.datacenter().clone());
-        let result = api.execute(&context, &request, &room.turns, move |result, _| {
-            let translates = own.is_some_and(|own| result.datacenter != own.as_str());
-            QueryInstances::new(result, translates)
-        });
-        match timeout_at(limit, result).await {
+        let own = api
+            .translates_wan_addresses()
+            .then(|| api.datacenter().clone());
+        let result = api.execute_query(
+            &context,
+            &request,
+            &limiter.encode_limiter,
+            move |result, _| {
+                let translates = own.is_some_and(|own| result.datacenter != own.as_str());
+                QueryInstances::new(result, translates)
+            },
+        );
+        match timeout_at(deadline, result).await {
             Ok(Ok(instances)) => Ok(Some(instances)),
             Ok(Err(MethodError::Query(_))) => Ok(None),
             Ok(Err(_)) | Err(_) => Err(failure),
         }
     }
 
-    async fn catch_up(&self, limit: Instant) -> Leader {
+    async fn catch_up(&self, deadline: Instant) -> LeaderSync {
         if let Self::Leader(api, _) = self
             && let Some(api) = api.get()
-            && let Ok(Ok(())) = timeout_at(limit, api.catch_up()).await
+            && let Ok(Ok(())) = timeout_at(deadline, api.catch_up()).await
         {
-            return Leader::Followed;
+            return LeaderSync::CaughtUp;
         }
-        Leader::Lost
+        LeaderSync::Unreachable
     }
 
-    async fn want(
+    async fn fetch_name(
         &self,
         datacenters: &Datacenters,
-        wanted: ViewKey,
+        key: ViewKey,
         fresh: bool,
-        limit: Instant,
-    ) -> Result<Presence, Code> {
+        deadline: Instant,
+    ) -> Result<Presence, EdeCode> {
         let Self::Servers(views, ..) = self else {
-            return Err(Code::NoReachableAuthority);
+            return Err(EdeCode::NoReachableAuthority);
         };
-        match timeout_at(limit, datacenters.read(views, wanted, fresh)).await {
+        match timeout_at(deadline, datacenters.read(views, key, fresh)).await {
             Ok(Ok(presence)) => Ok(presence),
-            Ok(Err(WantError::Busy | WantError::Stopping)) => Err(Code::NoReachableAuthority),
-            Ok(Err(WantError::Read(_) | WantError::Answer(_))) | Err(_) => Err(Code::NotReady),
+            Ok(Err(ViewError::Busy | ViewError::Stopping)) => Err(EdeCode::NoReachableAuthority),
+            Ok(Err(ViewError::Read(_) | ViewError::InvalidResponse(_))) | Err(_) => {
+                Err(EdeCode::NotReady)
+            }
         }
     }
 }
 
 /// Returns the service name with each `-` replaced by `_`, which is tried if the original is
 /// missing.
-fn respelled(wanted: &ViewKey) -> Option<ViewKey> {
-    match wanted {
+fn with_underscores(key: &ViewKey) -> Option<ViewKey> {
+    match key {
         ViewKey::Service(name) if name.as_str().contains('-') => name
             .as_str()
             .replace('-', "_")

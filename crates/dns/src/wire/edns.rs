@@ -3,14 +3,14 @@
 
 use std::net::IpAddr;
 
-use herald_types::ShortText;
+use herald_types::InlineString;
 
 /// Option code of the client subnet (RFC 7871 §6).
 pub(crate) const OPTION_SUBNET: u16 = 8;
 /// Maximum size of a client subnet option: its header and an IPv6 address.
-const SUBNET_OCTETS_MAX: usize = 4 + 16;
+const MAX_SUBNET_BYTES: usize = 4 + 16;
 /// Maximum length of an extended error's text. Longer texts are truncated.
-const TEXT_OCTETS_MAX: usize = 160;
+const MAX_TEXT_BYTES: usize = 160;
 
 /// The content of a query's OPT record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(crate) struct Edns {
 impl Edns {
     /// Parses an OPT record, or returns `None` if it is malformed. Options are skipped for versions
     /// other than 0, since their format is unknown.
-    pub(crate) fn read(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
         let [_, version, _, _] = ttl;
         let mut edns = Self {
             size: class,
@@ -34,14 +34,14 @@ impl Edns {
             subnet: None,
         };
         if version == 0 {
-            edns.read_options(rdata)?;
+            edns.parse_options(rdata)?;
         }
         Some(edns)
     }
 
     /// Checks that the options fill the RDATA exactly, and stores the first client subnet. Other
     /// options are ignored (RFC 6891 §6.1.2).
-    fn read_options(&mut self, rdata: &[u8]) -> Option<()> {
+    fn parse_options(&mut self, rdata: &[u8]) -> Option<()> {
         let mut rest = rdata;
         while !rest.is_empty() {
             let (&[code0, code1, length0, length1], tail) = rest.split_first_chunk()?;
@@ -49,8 +49,8 @@ impl Edns {
             let (option, tail) = tail.split_at_checked(length)?;
             rest = tail;
             if u16::from_be_bytes([code0, code1]) == OPTION_SUBNET {
-                let read = Subnet::read(option)?;
-                self.subnet = self.subnet.or(Some(read));
+                let parsed = Subnet::parse(option)?;
+                self.subnet = self.subnet.or(Some(parsed));
             }
         }
         Some(())
@@ -69,8 +69,8 @@ impl Edns {
     }
 
     /// Returns the size of the answer's OPT record, excluding extended errors.
-    pub(crate) fn octets(&self) -> usize {
-        11 + self.subnet.map_or(0, |subnet| 4 + subnet.octets().len())
+    pub(crate) fn encoded_len(&self) -> usize {
+        11 + self.subnet.map_or(0, |subnet| 4 + subnet.as_bytes().len())
     }
 }
 
@@ -78,14 +78,14 @@ impl Edns {
 /// on the client's location (RFC 7871 §7.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
-    data: [u8; SUBNET_OCTETS_MAX],
+    data: [u8; MAX_SUBNET_BYTES],
     length: usize,
 }
 
 impl Subnet {
     /// Parses the option. A wrong address length or bits set beyond the prefix are FORMERR
     /// (RFC 7871 §7.1.1).
-    fn read(option: &[u8]) -> Option<Self> {
+    fn parse(option: &[u8]) -> Option<Self> {
         let (&[family0, family1, prefix, _scope], address) = option.split_first_chunk()?;
         let bits = match u16::from_be_bytes([family0, family1]) {
             0 => 0,
@@ -101,7 +101,7 @@ impl Subnet {
         if !fits || beyond != 0 {
             return None;
         }
-        let mut data = [0; SUBNET_OCTETS_MAX];
+        let mut data = [0; MAX_SUBNET_BYTES];
         data.get_mut(..4)?
             .copy_from_slice(&[family0, family1, prefix, 0]);
         data.get_mut(4..option.len())?.copy_from_slice(address);
@@ -116,19 +116,19 @@ impl Subnet {
         match self.data {
             [_, _, 0, ..] => None,
             [_, 1, _, _, a, b, c, d, ..] => Some([a, b, c, d].into()),
-            [_, _, _, _, octets @ ..] => Some(octets.into()),
+            [_, _, _, _, bytes @ ..] => Some(bytes.into()),
         }
     }
 
     /// Returns the option's data.
-    pub(crate) fn octets(&self) -> &[u8] {
+    pub(crate) fn as_bytes(&self) -> &[u8] {
         self.data.get(..self.length).unwrap_or_default()
     }
 }
 
 /// INFO-CODE of an extended error (RFC 8914 §4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
+pub(crate) enum EdeCode {
     /// See the text.
     Other = 0,
     /// The answer may be older than the leader's.
@@ -142,14 +142,14 @@ pub(crate) enum Code {
 }
 
 /// The human-readable EXTRA-TEXT of an extended error.
-pub(crate) type Text = ShortText<TEXT_OCTETS_MAX>;
+pub(crate) type EdeText = InlineString<MAX_TEXT_BYTES>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn edns(rdata: &[u8]) -> Option<Edns> {
-        Edns::read(4096, [0; 4], rdata)
+        Edns::parse(4096, [0; 4], rdata)
     }
 
     mod rfc6891 {
@@ -157,9 +157,12 @@ mod tests {
 
         #[test]
         fn unknown_options_are_ignored() {
-            let read = edns(b"\0\x0a\0\x08cookie12\xff\xff\0\0").unwrap();
-            assert_eq!((read.size, read.version, read.subnet), (4096, 0, None));
-            assert_eq!(read.octets(), 11);
+            let parsed = edns(b"\0\x0a\0\x08cookie12\xff\xff\0\0").unwrap();
+            assert_eq!(
+                (parsed.size, parsed.version, parsed.subnet),
+                (4096, 0, None)
+            );
+            assert_eq!(parsed.encoded_len(), 11);
         }
 
         #[test]
@@ -169,9 +172,9 @@ mod tests {
         }
 
         #[test]
-        fn options_of_a_later_version_are_not_read() {
-            let read = Edns::read(1232, [0, 1, 0, 0], b"\xff").unwrap();
-            assert_eq!(read.version, 1);
+        fn options_of_later_version_are_skipped() {
+            let parsed = Edns::parse(1232, [0, 1, 0, 0], b"\xff").unwrap();
+            assert_eq!(parsed.version, 1);
         }
     }
 
@@ -179,23 +182,26 @@ mod tests {
         use super::*;
 
         #[test]
-        fn a_subnet_goes_back_with_scope_zero() {
-            let read = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
-            assert_eq!(read.subnet.unwrap().octets(), b"\0\x01\x18\0\x0a\x01\x02");
-            assert_eq!(read.octets(), 11 + 4 + 7);
+        fn subnet_is_echoed_with_scope_zero() {
+            let parsed = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
+            assert_eq!(
+                parsed.subnet.unwrap().as_bytes(),
+                b"\0\x01\x18\0\x0a\x01\x02"
+            );
+            assert_eq!(parsed.encoded_len(), 11 + 4 + 7);
         }
 
         #[test]
-        fn a_scoped_subnet_has_its_address_and_its_prefix_as_scope() {
-            let read = edns(b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02").unwrap();
-            let subnet = read.scoped().subnet.unwrap();
-            assert_eq!(subnet.octets(), b"\0\x01\x18\x18\x0a\x01\x02");
+        fn scoped_subnet_uses_its_prefix_as_scope() {
+            let parsed = edns(b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02").unwrap();
+            let subnet = parsed.scoped().subnet.unwrap();
+            assert_eq!(subnet.as_bytes(), b"\0\x01\x18\x18\x0a\x01\x02");
             assert_eq!(subnet.address(), Some([10, 1, 2, 0].into()));
-            assert_eq!(Subnet::read(b"\0\x01\0\0").unwrap().address(), None);
+            assert_eq!(Subnet::parse(b"\0\x01\0\0").unwrap().address(), None);
         }
 
         #[test]
-        fn a_subnet_against_its_format_is_malformed() {
+        fn malformed_subnet_is_rejected() {
             for option in [
                 b"\0\x01\x18\0\x0a\x01".as_slice(),  // too few octets
                 b"\0\x01\x18\0\x0a\x01\x02\x03",     // too many
@@ -204,16 +210,16 @@ mod tests {
                 b"\0\x03\x08\0\x0a",                 // unknown family
                 b"\0\x01\x18",
             ] {
-                assert_eq!(Subnet::read(option), None, "{option:?}");
+                assert_eq!(Subnet::parse(option), None, "{option:?}");
             }
-            assert!(Subnet::read(b"\0\x01\x17\0\x0a\x01\x02").is_some());
-            assert!(Subnet::read(b"\0\0\0\0").is_some());
+            assert!(Subnet::parse(b"\0\x01\x17\0\x0a\x01\x02").is_some());
+            assert!(Subnet::parse(b"\0\0\0\0").is_some());
         }
     }
 
     #[test]
-    fn a_text_that_is_too_long_is_cut() {
-        let text = Text::new(format_args!("{}{}", "a", "b".repeat(TEXT_OCTETS_MAX)));
-        assert_eq!(text.octets(), b"a");
+    fn overlong_text_is_truncated() {
+        let text = EdeText::new(format_args!("{}{}", "a", "b".repeat(MAX_TEXT_BYTES)));
+        assert_eq!(text.as_bytes(), b"a");
     }
 }

@@ -9,13 +9,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::compress::{NameParts, Place, WholeName};
-use super::edns::{Code, Edns, OPTION_SUBNET, Text};
-use super::message::{Message, Section, Unwritten};
-use super::question::{CLASS_IN, HEADER_OCTETS, TYPE_OPT};
+use super::compress::{NameParts, NameSpan, UncompressedName};
+use super::edns::{EdeCode, EdeText, Edns, OPTION_SUBNET};
+use super::message::{Message, Section, WriteError};
+use super::question::{CLASS_IN, HEADER_BYTES, TYPE_OPT};
 
 /// Option code of an extended error (RFC 8914 §2).
-const OPTION_ERROR: u16 = 15;
+const OPTION_EXTENDED_ERROR: u16 = 15;
 
 /// Record types that herald knows.
 pub(crate) mod rtype {
@@ -68,7 +68,7 @@ pub(crate) enum Rcode {
 
 /// The response code and the flags of an answer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Conclusion {
+pub(crate) struct ResponseHeader {
     /// Response code.
     pub(crate) rcode: Rcode,
     /// AA.
@@ -79,11 +79,11 @@ pub(crate) struct Conclusion {
 
 impl Message<'_> {
     /// Writes one record, rolling it back if it fails.
-    fn record(
+    fn write_record(
         &mut self,
         section: Section,
-        write: impl FnOnce(&mut Self) -> Result<Place, Unwritten>,
-    ) -> Result<Place, Unwritten> {
+        write: impl FnOnce(&mut Self) -> Result<NameSpan, WriteError>,
+    ) -> Result<NameSpan, WriteError> {
         let mark = self.mark();
         let written = write(self);
         if written.is_err() {
@@ -100,44 +100,44 @@ impl Message<'_> {
     }
 
     /// Writes an A or AAAA record.
-    pub(crate) fn address(
+    pub(crate) fn write_address(
         &mut self,
         section: Section,
         owner: NameParts<'_>,
         ttl: u32,
         ip: IpAddr,
-    ) -> Result<(), Unwritten> {
-        let written = self.record(section, |message| {
-            let place = message.name(owner)?;
+    ) -> Result<(), WriteError> {
+        let written = self.write_record(section, |message| {
+            let span = message.write_name(owner)?;
             match ip {
                 IpAddr::V4(ip) => message.put(&address_v4(ttl, ip))?,
                 IpAddr::V6(ip) => message.put(&address_v6(ttl, ip))?,
             }
-            Ok(place)
+            Ok(span)
         });
         written.map(drop)
     }
 
     /// Writes an SRV record with priority 1 to the answer section, and returns the position of its
     /// target. RFC 2782 says of the target: "name compression is not to be used for this field."
-    pub(crate) fn srv(
+    pub(crate) fn write_srv(
         &mut self,
         ttl: u32,
         weight: u16,
         port: u16,
-        target: WholeName<'_>,
-    ) -> Result<Place, Unwritten> {
-        self.record(Section::Answer, |message| {
-            message.name(NameParts::Question)?;
+        target: UncompressedName<'_>,
+    ) -> Result<NameSpan, WriteError> {
+        self.write_record(Section::Answer, |message| {
+            message.write_name(NameParts::Question)?;
             // RDATA starts after the type, class, TTL and length.
-            let start = message.at + 10;
+            let start = message.offset + 10;
             let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
             let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
             let [t0, t1] = rtype::SRV.to_be_bytes();
             message.put(&[
                 t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1,
             ])?;
-            let target = message.whole_name(target)?;
+            let target = message.write_uncompressed_name(target)?;
             message.patch_length(start)?;
             Ok(target)
         })
@@ -145,61 +145,61 @@ impl Message<'_> {
 
     /// Writes a record whose RDATA is one name (CNAME, NS or PTR), and returns that name's
     /// position.
-    pub(crate) fn pointer(
+    pub(crate) fn write_name_record(
         &mut self,
         section: Section,
         owner: NameParts<'_>,
         rtype: u16,
         ttl: u32,
         target: NameParts<'_>,
-    ) -> Result<Place, Unwritten> {
-        self.record(section, |message| {
-            message.name(owner)?;
-            message.put(&head(rtype, ttl, 0))?;
-            let start = message.at;
-            let target = message.name(target)?;
+    ) -> Result<NameSpan, WriteError> {
+        self.write_record(section, |message| {
+            message.write_name(owner)?;
+            message.put(&record_header(rtype, ttl, 0))?;
+            let start = message.offset;
+            let target = message.write_name(target)?;
             message.patch_length(start)?;
             Ok(target)
         })
     }
 
     /// Writes a record with pre-encoded RDATA, such as TXT, and returns the position of its owner.
-    pub(crate) fn ready(
+    pub(crate) fn write_raw_record(
         &mut self,
         section: Section,
         owner: NameParts<'_>,
         rtype: u16,
         ttl: u32,
         rdata: &[u8],
-    ) -> Result<Place, Unwritten> {
-        self.record(section, |message| {
-            let place = message.name(owner)?;
-            let length = u16::try_from(rdata.len()).map_err(|_| Unwritten::Unencodable)?;
-            message.put(&head(rtype, ttl, length))?;
+    ) -> Result<NameSpan, WriteError> {
+        self.write_record(section, |message| {
+            let span = message.write_name(owner)?;
+            let length = u16::try_from(rdata.len()).map_err(|_| WriteError::Unencodable)?;
+            message.put(&record_header(rtype, ttl, length))?;
             message.put(rdata)?;
-            Ok(place)
+            Ok(span)
         })
     }
 
     /// Writes an SOA record. `owner` is the apex or a name below it. The names in the RDATA are
     /// below this message's zone.
-    pub(crate) fn soa(
+    pub(crate) fn write_soa(
         &mut self,
         section: Section,
         owner: NameParts<'_>,
         serial: u32,
-    ) -> Result<(), Unwritten> {
+    ) -> Result<(), WriteError> {
         let settings = self.settings;
-        let written = self.record(section, |message| {
-            let place = message.name(owner)?;
-            message.put(&head(rtype::SOA, settings.soa_ttl, 0))?;
-            let start = message.at;
-            message.name(NameParts::NameServer)?;
-            message.name(NameParts::Hostmaster)?;
+        let written = self.write_record(section, |message| {
+            let span = message.write_name(owner)?;
+            message.put(&record_header(rtype::SOA, settings.soa_ttl, 0))?;
+            let start = message.offset;
+            message.write_name(NameParts::NameServer)?;
+            message.write_name(NameParts::Hostmaster)?;
             message.put(&serial.to_be_bytes())?;
             message.put(settings.soa_timers.as_flattened())?;
             message.patch_length(start)?;
-            Ok(place)
+            Ok(span)
         });
         written.map(drop)
     }
@@ -207,91 +207,96 @@ impl Message<'_> {
     /// Writes the header and the OPT record, and returns the length of the message.
     pub(crate) fn finish(
         &mut self,
-        conclusion: Conclusion,
+        response: ResponseHeader,
         edns: Option<&Edns>,
-        errors: &[Option<(Code, Option<Text>)>],
+        errors: &[Option<(EdeCode, Option<EdeText>)>],
     ) -> usize {
         // The low four bits of the RCODE go into the header, and the rest into the OPT record.
-        let (low, high) = (conclusion.rcode as u8 & 0x0f, conclusion.rcode as u8 >> 4);
+        let (low, high) = (response.rcode as u8 & 0x0f, response.rcode as u8 >> 4);
         let [answers, authority, mut additional] = self.counts;
         if let Some(edns) = edns {
             // Release the space that was reserved for the OPT record.
-            self.end = self.buffer.len().min(self.end + edns.octets());
-            if self.opt(edns, high, errors).is_ok() {
+            self.end = self.buffer.len().min(self.end + edns.encoded_len());
+            if self.write_opt(edns, high, errors).is_ok() {
                 additional += 1;
             }
         }
         let recursion_available = self.settings.has_recursors();
-        if let Some(header) = self.buffer.first_chunk_mut::<HEADER_OCTETS>() {
-            let [id0, id1, flags, more, ..] = *header;
+        if let Some(header) = self.buffer.first_chunk_mut::<HEADER_BYTES>() {
+            let [id0, id1, flags, flags_low, ..] = *header;
             let flag = |on: bool, bit: u8| if on { bit } else { 0 };
             // Set QR, and echo OPCODE, RD and CD from the query. AD and Z are never set.
             let flags = 0x80
                 | (flags & 0x79)
-                | flag(conclusion.authoritative, 0x04)
-                | flag(conclusion.truncated, 0x02);
-            let more = flag(recursion_available, 0x80) | (more & 0x10) | low;
+                | flag(response.authoritative, 0x04)
+                | flag(response.truncated, 0x02);
+            let flags_low = flag(recursion_available, 0x80) | (flags_low & 0x10) | low;
             let [[q0, q1], [an0, an1], [ns0, ns1], [ar0, ar1]] =
-                [self.question, answers, authority, additional].map(u16::to_be_bytes);
-            *header = [id0, id1, flags, more, q0, q1, an0, an1, ns0, ns1, ar0, ar1];
+                [self.question_count, answers, authority, additional].map(u16::to_be_bytes);
+            *header = [
+                id0, id1, flags, flags_low, q0, q1, an0, an1, ns0, ns1, ar0, ar1,
+            ];
         }
-        self.at
+        self.offset
     }
 
     /// Writes the OPT record. Each extended error is added if it fits, with its text if that fits
     /// too.
-    fn opt(
+    fn write_opt(
         &mut self,
         edns: &Edns,
         rcode: u8,
-        errors: &[Option<(Code, Option<Text>)>],
-    ) -> Result<(), Unwritten> {
+        errors: &[Option<(EdeCode, Option<EdeText>)>],
+    ) -> Result<(), WriteError> {
         let [t0, t1] = TYPE_OPT.to_be_bytes();
         let [s0, s1] = self.settings.edns_size.to_be_bytes();
         // Owner root, type, size, extended RCODE, version 0, flags (DO cleared), length.
         self.put(&[0, t0, t1, s0, s1, rcode, 0, 0, 0, 0, 0])?;
-        let start = self.at;
+        let start = self.offset;
         if let Some(subnet) = &edns.subnet {
-            self.option(OPTION_SUBNET, &[], subnet.octets())?;
+            self.write_option(OPTION_SUBNET, &[], subnet.as_bytes())?;
         }
         for (code, text) in errors.iter().flatten() {
             let code = (*code as u16).to_be_bytes();
-            let text = text.as_ref().map_or(&[][..], Text::octets);
-            if self.option(OPTION_ERROR, &code, text).is_err() {
-                let _ = self.option(OPTION_ERROR, &code, &[]);
+            let text = text.as_ref().map_or(&[][..], EdeText::as_bytes);
+            if self
+                .write_option(OPTION_EXTENDED_ERROR, &code, text)
+                .is_err()
+            {
+                let _ = self.write_option(OPTION_EXTENDED_ERROR, &code, &[]);
             }
         }
         self.patch_length(start)
     }
 
-    fn option(&mut self, code: u16, head: &[u8], tail: &[u8]) -> Result<(), Unwritten> {
-        let length = u16::try_from(head.len() + tail.len()).map_err(|_| Unwritten::Unencodable)?;
-        let start = self.at;
+    fn write_option(&mut self, code: u16, head: &[u8], tail: &[u8]) -> Result<(), WriteError> {
+        let length = u16::try_from(head.len() + tail.len()).map_err(|_| WriteError::Unencodable)?;
+        let start = self.offset;
         let ([c0, c1], [l0, l1]) = (code.to_be_bytes(), length.to_be_bytes());
         let written = self
             .put(&[c0, c1, l0, l1])
             .and_then(|()| self.put(head))
             .and_then(|()| self.put(tail));
         if written.is_err() {
-            self.at = start;
+            self.offset = start;
         }
         written
     }
 
     /// Fills in the length of the RDATA that runs from `start` to the current offset.
     #[inline]
-    fn patch_length(&mut self, start: usize) -> Result<(), Unwritten> {
-        let length = u16::try_from(self.at - start).map_err(|_| Unwritten::Unencodable)?;
+    fn patch_length(&mut self, start: usize) -> Result<(), WriteError> {
+        let length = u16::try_from(self.offset - start).map_err(|_| WriteError::Unencodable)?;
         self.buffer
             .get_mut(start - 2..start)
-            .ok_or(Unwritten::Full)?
+            .ok_or(WriteError::Full)?
             .copy_from_slice(&length.to_be_bytes());
         Ok(())
     }
 }
 
 /// Encodes the type, class IN, TTL and RDATA length (RFC 1035 §4.1.3).
-fn head(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
+fn record_header(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
     let ([t0, t1], [c0, c1]) = (rtype.to_be_bytes(), CLASS_IN.to_be_bytes());
     let ([ttl0, ttl1, ttl2, ttl3], [l0, l1]) = (ttl.to_be_bytes(), length.to_be_bytes());
     [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1]
@@ -300,7 +305,7 @@ fn head(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
 fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
     let mut record = [0; 14];
     let (start, rdata) = record.split_at_mut(10);
-    start.copy_from_slice(&head(rtype::A, ttl, 4));
+    start.copy_from_slice(&record_header(rtype::A, ttl, 4));
     rdata.copy_from_slice(&ip.octets());
     record
 }
@@ -308,7 +313,7 @@ fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
 fn address_v6(ttl: u32, ip: Ipv6Addr) -> [u8; 26] {
     let mut record = [0; 26];
     let (start, rdata) = record.split_at_mut(10);
-    start.copy_from_slice(&head(rtype::AAAA, ttl, 16));
+    start.copy_from_slice(&record_header(rtype::AAAA, ttl, 16));
     rdata.copy_from_slice(&ip.octets());
     record
 }

@@ -1,12 +1,12 @@
 //! An answer's buffer and size limit. `compress` writes names into it, and `encode` writes records.
 
 use super::edns::Edns;
-use super::question::HEADER_OCTETS;
+use super::question::HEADER_BYTES;
 use crate::config::settings::{Settings, Zone};
 
 /// Why a record was not written. No part of it remains in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unwritten {
+pub(crate) enum WriteError {
     /// It exceeds the size that the client accepts.
     Full,
     /// It contains a name longer than 255 bytes, which no message can carry.
@@ -36,8 +36,8 @@ pub(crate) struct SuffixTable {
 /// A saved position to rewind to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mark {
-    at: usize,
-    known: SuffixTable,
+    offset: usize,
+    suffixes: SuffixTable,
     counts: [u16; 3],
 }
 
@@ -49,12 +49,12 @@ pub(crate) struct Message<'b> {
     /// The zone that generated names are under.
     pub(crate) zone: &'b Zone,
     /// Offset of the next byte to write.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     /// Records must end by this offset, so that the OPT record always fits.
     pub(crate) end: usize,
-    pub(crate) known: SuffixTable,
+    pub(crate) suffixes: SuffixTable,
     pub(crate) counts: [u16; 3],
-    pub(crate) question: u16,
+    pub(crate) question_count: u16,
 }
 
 impl<'b> Message<'b> {
@@ -65,61 +65,64 @@ impl<'b> Message<'b> {
         settings: &'b Settings,
         zone: &'b Zone,
         question_end: usize,
-        octets_max: usize,
+        max_bytes: usize,
         edns: Option<&Edns>,
     ) -> Self {
-        let reserved = edns.map_or(0, Edns::octets);
+        let reserved = edns.map_or(0, Edns::encoded_len);
         Self {
-            end: octets_max.min(buffer.len()).saturating_sub(reserved),
+            end: max_bytes.min(buffer.len()).saturating_sub(reserved),
             buffer,
             settings,
             zone,
-            at: question_end,
-            known: SuffixTable::default(),
+            offset: question_end,
+            suffixes: SuffixTable::default(),
             counts: [0; 3],
-            question: u16::from(question_end > HEADER_OCTETS),
+            question_count: u16::from(question_end > HEADER_BYTES),
         }
     }
 
     /// Returns the number of records in the answer section.
     #[inline]
-    pub(crate) fn answers(&self) -> usize {
+    pub(crate) fn answer_count(&self) -> usize {
         let [answers, ..] = self.counts;
         answers.into()
     }
 
     /// Returns the number of bytes still available for records.
     #[inline]
-    pub(crate) fn room(&self) -> usize {
-        self.end.saturating_sub(self.at)
+    pub(crate) fn remaining(&self) -> usize {
+        self.end.saturating_sub(self.offset)
     }
 
     /// Saves the current position.
     #[inline]
     pub(crate) fn mark(&self) -> Mark {
         Mark {
-            at: self.at,
-            known: self.known,
+            offset: self.offset,
+            suffixes: self.suffixes,
             counts: self.counts,
         }
     }
 
     /// Discards everything written since `mark`.
     pub(crate) fn rewind(&mut self, mark: Mark) {
-        self.at = mark.at;
-        self.known = mark.known;
+        self.offset = mark.offset;
+        self.suffixes = mark.suffixes;
         self.counts = mark.counts;
     }
 
     #[inline]
-    pub(crate) fn put(&mut self, octets: &[u8]) -> Result<(), Unwritten> {
-        let end = self.at + octets.len();
+    pub(crate) fn put(&mut self, bytes: &[u8]) -> Result<(), WriteError> {
+        let end = self.offset + bytes.len();
         if end > self.end {
-            return Err(Unwritten::Full);
+            return Err(WriteError::Full);
         }
-        let place = self.buffer.get_mut(self.at..end).ok_or(Unwritten::Full)?;
-        place.copy_from_slice(octets);
-        self.at = end;
+        let target = self
+            .buffer
+            .get_mut(self.offset..end)
+            .ok_or(WriteError::Full)?;
+        target.copy_from_slice(bytes);
+        self.offset = end;
         Ok(())
     }
 }

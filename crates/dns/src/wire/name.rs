@@ -6,30 +6,30 @@
 use std::ops::Range;
 
 /// Maximum length of a name, including the root (RFC 1035 §2.3.4).
-pub(crate) const NAME_OCTETS_MAX: usize = 255;
+pub(crate) const MAX_NAME_BYTES: usize = 255;
 /// Maximum length of a label, excluding its length byte (RFC 1035 §2.3.4).
-pub(crate) const LABEL_OCTETS_MAX: usize = 63;
+pub(crate) const MAX_LABEL_BYTES: usize = 63;
 /// Maximum number of labels, excluding the root. Each takes at least two of 254 bytes.
-const LABELS_MAX: usize = 127;
+const MAX_LABELS: usize = 127;
 
 /// Why a string is not a valid domain name. Nothing was changed, and a retry fails the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DomainError {
     /// A label is empty or too long.
-    #[error("{name:?} has a label of {octets} octets, 1 to 63 are allowed")]
+    #[error("{name:?} has a label of {bytes} octets, 1 to 63 are allowed")]
     Label {
         /// The rejected name.
         name: String,
         /// Length of the label, in octets.
-        octets: usize,
+        bytes: usize,
     },
     /// The whole name is too long.
-    #[error("{name:?} takes {octets} octets, at most {max} are allowed")]
+    #[error("{name:?} takes {bytes} octets, at most {max} are allowed")]
     Length {
         /// The rejected name.
         name: String,
         /// Length in wire format, in octets.
-        octets: usize,
+        bytes: usize,
         /// Maximum length, in bytes.
         max: usize,
     },
@@ -37,27 +37,27 @@ pub enum DomainError {
 
 /// Converts a dotted name to lowercased wire format of at most `max_bytes`. The trailing dot is
 /// optional, and `.` is the root.
-pub(crate) fn wire_from_text(text: &str, octets_max: usize) -> Result<Box<[u8]>, DomainError> {
+pub(crate) fn wire_from_text(text: &str, max_bytes: usize) -> Result<Box<[u8]>, DomainError> {
     let mut wire = Vec::with_capacity(text.len() + 2);
     let labels = text.strip_suffix('.').unwrap_or(text);
     for label in labels.split('.').filter(|_| !labels.is_empty()) {
         match u8::try_from(label.len()) {
-            Ok(length) if (1..=LABEL_OCTETS_MAX).contains(&label.len()) => wire.push(length),
+            Ok(length) if (1..=MAX_LABEL_BYTES).contains(&label.len()) => wire.push(length),
             _ => {
                 return Err(DomainError::Label {
                     name: text.to_owned(),
-                    octets: label.len(),
+                    bytes: label.len(),
                 });
             }
         }
-        wire.extend(label.bytes().map(|octet| octet.to_ascii_lowercase()));
+        wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
     }
     wire.push(0);
-    if wire.len() > octets_max {
+    if wire.len() > max_bytes {
         return Err(DomainError::Length {
             name: text.to_owned(),
-            octets: wire.len(),
-            max: octets_max,
+            bytes: wire.len(),
+            max: max_bytes,
         });
     }
     Ok(wire.into())
@@ -87,52 +87,52 @@ pub(crate) fn labels(wire: &[u8]) -> impl Iterator<Item = &[u8]> {
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(crate) struct Name {
     #[default([0; 256])]
-    octets: [u8; 256],
+    bytes: [u8; 256],
     #[default(1)]
     length: usize,
     #[default([0; 128])]
     starts: [u8; 128],
     labels: usize,
     #[default(true)]
-    is_lower: bool,
+    was_lowercase: bool,
 }
 
 impl Name {
     /// Copies and lowercases the name at the start of `wire`, and returns its length. Returns
     /// `None`, leaving the root, unless there is a complete, uncompressed name of at most 255
     /// bytes.
-    pub(crate) fn read(&mut self, wire: &[u8]) -> Option<usize> {
+    pub(crate) fn parse(&mut self, wire: &[u8]) -> Option<usize> {
         self.length = 1;
         self.labels = 0;
-        let mut at = 0_usize;
+        let mut offset = 0_usize;
         let mut labels = 0_usize;
         loop {
-            let octet = *wire.get(at)?;
-            let length = usize::from(octet);
+            let byte = *wire.get(offset)?;
+            let length = usize::from(byte);
             if length == 0 {
                 break;
             }
             // The two high bits mark a pointer (11), or the label types of RFC 2671 and RFC 2673
             // that RFC 6891 §5 withdrew. Neither is accepted here.
-            if length > LABEL_OCTETS_MAX || labels == LABELS_MAX {
+            if length > MAX_LABEL_BYTES || labels == MAX_LABELS {
                 return None;
             }
-            *self.starts.get_mut(labels)? = u8::try_from(at).ok()?;
+            *self.starts.get_mut(labels)? = u8::try_from(offset).ok()?;
             labels += 1;
-            at += 1 + length;
+            offset += 1 + length;
         }
-        let length = at + 1;
-        if length > NAME_OCTETS_MAX {
+        let length = offset + 1;
+        if length > MAX_NAME_BYTES {
             return None;
         }
-        let kept = self.octets.get_mut(..length)?;
+        let folded = self.bytes.get_mut(..length)?;
         // A length byte is at most 63, so lowercasing never changes it.
         let mut changed = 0;
-        for (kept, octet) in kept.iter_mut().zip(wire.get(..length)?) {
-            *kept = octet.to_ascii_lowercase();
-            changed |= *kept ^ octet;
+        for (folded, byte) in folded.iter_mut().zip(wire.get(..length)?) {
+            *folded = byte.to_ascii_lowercase();
+            changed |= *folded ^ byte;
         }
-        self.is_lower = changed == 0;
+        self.was_lowercase = changed == 0;
         self.length = length;
         self.labels = labels;
         Some(length)
@@ -149,9 +149,9 @@ impl Name {
         for label in labels {
             // Skip the length byte, whose value may equal that of a hyphen.
             let letters = self.start(label) + 1..self.start(label + 1);
-            for octet in other.octets.get_mut(letters)? {
-                if *octet == b'-' {
-                    *octet = b'_';
+            for byte in other.bytes.get_mut(letters)? {
+                if *byte == b'-' {
+                    *byte = b'_';
                     changed = true;
                 }
             }
@@ -165,13 +165,13 @@ impl Name {
     }
 
     /// Returns the number of labels, excluding the root.
-    pub(crate) fn labels(&self) -> usize {
+    pub(crate) fn label_count(&self) -> usize {
         self.labels
     }
 
     /// Returns whether the original name had no upper-case letters.
-    pub(crate) fn is_lower(&self) -> bool {
-        self.is_lower
+    pub(crate) fn was_lowercase(&self) -> bool {
+        self.was_lowercase
     }
 
     /// Returns the offset of a label's length byte, or of the root if `label` is past the end.
@@ -189,7 +189,7 @@ impl Name {
     /// Returns the suffix that starts at `label`, in wire format.
     #[inline]
     pub(crate) fn suffix(&self, label: usize) -> &[u8] {
-        self.octets
+        self.bytes
             .get(self.start(label)..self.length)
             .unwrap_or_default()
     }
@@ -197,7 +197,7 @@ impl Name {
     /// Returns a label without its length byte, or an empty slice past the end.
     #[inline]
     pub(crate) fn label(&self, label: usize) -> &[u8] {
-        self.octets
+        self.bytes
             .get(self.start(label) + 1..self.start(label + 1))
             .unwrap_or_default()
     }
@@ -205,7 +205,7 @@ impl Name {
     /// Returns the labels `first..end` in wire format, without the root.
     #[inline]
     pub(crate) fn wire(&self, first: usize, end: usize) -> &[u8] {
-        self.octets
+        self.bytes
             .get(self.start(first)..self.start(end))
             .unwrap_or_default()
     }
@@ -215,7 +215,7 @@ impl Name {
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(crate) struct DottedName {
     #[default([0; 256])]
-    octets: [u8; 256],
+    bytes: [u8; 256],
     length: usize,
 }
 
@@ -238,14 +238,12 @@ impl DottedName {
             }
             self.push(label)?;
         }
-        self.octets.get(..self.length)
+        self.bytes.get(..self.length)
     }
 
-    fn push(&mut self, octets: &[u8]) -> Option<()> {
-        let end = self.length + octets.len();
-        self.octets
-            .get_mut(self.length..end)?
-            .copy_from_slice(octets);
+    fn push(&mut self, bytes: &[u8]) -> Option<()> {
+        let end = self.length + bytes.len();
+        self.bytes.get_mut(self.length..end)?.copy_from_slice(bytes);
         self.length = end;
         Some(())
     }
@@ -256,30 +254,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_become_lower_case_wire_names() {
+    fn strings_convert_to_lowercase_wire_names() {
         assert_eq!(&*wire_from_text("Consul.", 255).unwrap(), b"\x06consul\0");
         assert_eq!(&*wire_from_text("a.B", 255).unwrap(), b"\x01a\x01b\0");
         assert_eq!(&*wire_from_text(".", 255).unwrap(), b"\0");
         assert!(matches!(
             wire_from_text("a..b", 255),
-            Err(DomainError::Label { octets: 0, .. })
+            Err(DomainError::Label { bytes: 0, .. })
         ));
         assert!(matches!(
             wire_from_text(&"a".repeat(64), 255),
-            Err(DomainError::Label { octets: 64, .. })
+            Err(DomainError::Label { bytes: 64, .. })
         ));
         let long = ["a".repeat(63).as_str(); 4].join(".");
         assert!(matches!(
             wire_from_text(&long, 255),
-            Err(DomainError::Length { octets: 257, .. })
+            Err(DomainError::Length { bytes: 257, .. })
         ));
     }
 
     #[test]
-    fn names_are_folded_and_split() {
+    fn names_are_lowercased_and_split() {
         let mut name = Name::default();
-        assert_eq!(name.read(b"\x03WeB\x06consul\0rest"), Some(12));
-        assert_eq!(name.labels(), 2);
+        assert_eq!(name.parse(b"\x03WeB\x06consul\0rest"), Some(12));
+        assert_eq!(name.label_count(), 2);
         assert_eq!(name.label(0), b"web");
         assert_eq!(name.label(1), b"consul");
         assert_eq!(name.label(2), b"");
@@ -289,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_with_a_dot_is_no_two_labels() {
+    fn label_with_dot_is_not_two_labels() {
         let mut dotted = DottedName::default();
         assert_eq!(dotted.join(b"\x01a\x01b"), Some(b"a.b".as_slice()));
         assert_eq!(dotted.join(b"\x03a-b"), Some(b"a-b".as_slice()));
@@ -301,25 +299,25 @@ mod tests {
         use super::*;
 
         #[test]
-        fn labels_end_at_63_octets_and_names_at_255() {
-            let label = |octets: u8| {
-                let mut wire = vec![octets];
-                wire.resize(1 + usize::from(octets), b'a');
+        fn labels_are_limited_to_63_bytes_and_names_to_255() {
+            let label = |bytes: u8| {
+                let mut wire = vec![bytes];
+                wire.resize(1 + usize::from(bytes), b'a');
                 wire
             };
             let name = |lengths: &[u8]| {
-                let mut wire: Vec<u8> = lengths.iter().flat_map(|octets| label(*octets)).collect();
+                let mut wire: Vec<u8> = lengths.iter().flat_map(|bytes| label(*bytes)).collect();
                 wire.push(0);
                 wire
             };
             let mut read = Name::default();
-            assert_eq!(read.read(&name(&[63, 63, 63, 61])), Some(255));
-            assert_eq!(read.read(&name(&[63, 63, 63, 62])), None);
-            assert_eq!(read.read(&name(&[64])), None);
-            assert_eq!(read.read(&name(&[1; 127])), Some(255));
-            assert_eq!(read.read(b"\xc0\x0c"), None);
-            assert_eq!(read.read(b"\x03ab"), None);
-            assert_eq!(read.read(b""), None);
+            assert_eq!(read.parse(&name(&[63, 63, 63, 61])), Some(255));
+            assert_eq!(read.parse(&name(&[63, 63, 63, 62])), None);
+            assert_eq!(read.parse(&name(&[64])), None);
+            assert_eq!(read.parse(&name(&[1; 127])), Some(255));
+            assert_eq!(read.parse(b"\xc0\x0c"), None);
+            assert_eq!(read.parse(b"\x03ab"), None);
+            assert_eq!(read.parse(b""), None);
         }
     }
 }

@@ -6,14 +6,14 @@
 //! **Invariant**: no input causes a panic, and the work is bounded by the input's length.
 
 use super::edns::Edns;
-use super::name::{LABEL_OCTETS_MAX, NAME_OCTETS_MAX, Name};
+use super::name::{MAX_LABEL_BYTES, MAX_NAME_BYTES, Name};
 
 /// Size of a message header (RFC 1035 §4.1.1).
-pub(crate) const HEADER_OCTETS: usize = 12;
+pub(crate) const HEADER_BYTES: usize = 12;
 /// The type of the pseudo-record that carries EDNS (RFC 6891 §6.1.1).
 pub(crate) const TYPE_OPT: u16 = 41;
 /// Size of the type and class that follow a question's name.
-pub(crate) const QUESTION_TAIL_OCTETS: usize = 4;
+pub(crate) const QUESTION_TAIL_BYTES: usize = 4;
 
 /// The Internet class.
 pub(crate) const CLASS_IN: u16 = 1;
@@ -29,7 +29,7 @@ pub(crate) enum Packet {
     /// A malformed query. If its OPT record could be read, the response still carries one.
     Malformed,
     /// An opcode other than QUERY.
-    OtherOperation,
+    OtherOpcode,
     /// A header that announces a question, with nothing after it.
     Empty,
     /// A query with one question.
@@ -57,35 +57,35 @@ pub(crate) struct QuestionBuffers {
 }
 
 /// Decodes the packet in `buffer[..length]`.
-pub(crate) fn decode(buffer: &mut [u8], length: usize, asked: &mut QuestionBuffers) -> Packet {
-    let QuestionBuffers { name, edns } = asked;
+pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuffers) -> Packet {
+    let QuestionBuffers { name, edns } = buffers;
     *edns = None;
-    let Some(header) = buffer.get(..length).and_then(Header::read) else {
+    let Some(header) = buffer.get(..length).and_then(Header::parse) else {
         return Packet::Ignored;
     };
     if header.is_response {
         return Packet::Ignored;
     }
     if header.opcode != 0 {
-        read_any_edns(buffer, length, &header, edns);
-        return Packet::OtherOperation;
+        salvage_edns(buffer, length, &header, edns);
+        return Packet::OtherOpcode;
     }
     let [questions, answers, authority, additional] = header.counts;
     if questions != 1 || answers > 1 || authority > 1 || additional > 2 {
-        read_any_edns(buffer, length, &header, edns);
+        salvage_edns(buffer, length, &header, edns);
         return Packet::Malformed;
     }
-    if length == HEADER_OCTETS {
+    if length == HEADER_BYTES {
         return match (answers, authority, additional) {
             (0, 0, 0) => Packet::Empty,
             _ => Packet::Malformed,
         };
     }
-    match question(buffer, length, name) {
+    match read_question(buffer, length, name) {
         None => Packet::Malformed,
         Some(Query { end, .. }) if end > length && header.has_records() => Packet::Malformed,
         Some(question) => {
-            let mut records = Records::new(buffer, length, question.end, edns);
+            let mut records = RecordReader::new(buffer, length, question.end, edns);
             match records.walk(&header) {
                 Some(()) => Packet::Query(question),
                 None => Packet::Malformed,
@@ -102,8 +102,8 @@ struct Header {
 }
 
 impl Header {
-    fn read(packet: &[u8]) -> Option<Self> {
-        let header = packet.first_chunk::<HEADER_OCTETS>()?;
+    fn parse(packet: &[u8]) -> Option<Self> {
+        let header = packet.first_chunk::<HEADER_BYTES>()?;
         let [_, _, flags, _, q0, q1, an0, an1, ns0, ns1, ar0, ar1] = *header;
         Some(Self {
             is_response: flags & 0x80 != 0,
@@ -120,10 +120,10 @@ impl Header {
 
 /// Reads the question. A missing type or class is filled in as type 0 and class IN, as Consul does.
 /// A compressed name is rejected, since nothing precedes it to point to.
-fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> {
-    let octets = name.read(buffer.get(HEADER_OCTETS..length)?)?;
-    let tail = HEADER_OCTETS + octets;
-    let end = tail + QUESTION_TAIL_OCTETS;
+fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> {
+    let size = name.parse(buffer.get(HEADER_BYTES..length)?)?;
+    let tail = HEADER_BYTES + size;
+    let end = tail + QUESTION_TAIL_BYTES;
     let [in0, in1] = CLASS_IN.to_be_bytes();
     match *buffer.get(tail..length.min(end))? {
         [_, _, _, _] => {}
@@ -144,12 +144,12 @@ fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> 
 }
 
 /// Makes a best effort to read the OPT record of a packet whose header was rejected.
-fn read_any_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Option<Edns>) {
+fn salvage_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Option<Edns>) {
     let [questions, ..] = header.counts;
-    let mut records = Records::new(buffer, length, HEADER_OCTETS, edns);
+    let mut records = RecordReader::new(buffer, length, HEADER_BYTES, edns);
     let skipped = (0..questions).all(|_| {
         let name = records.skip_name();
-        name.is_some() && records.take(QUESTION_TAIL_OCTETS).is_some()
+        name.is_some() && records.take(QUESTION_TAIL_BYTES).is_some()
     });
     if skipped {
         // An OPT record read before an error is still used.
@@ -158,26 +158,26 @@ fn read_any_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Optio
 }
 
 /// Walks the records after the question to find the OPT record.
-struct Records<'a, 'e> {
+struct RecordReader<'a, 'e> {
     packet: &'a [u8],
-    at: usize,
+    offset: usize,
     edns: &'e mut Option<Edns>,
 }
 
 struct Record<'a> {
     /// Length of the owner name as written, which is 1 for the root.
-    owner_octets: usize,
+    owner_length: usize,
     rtype: u16,
     class: u16,
     ttl: [u8; 4],
     rdata: &'a [u8],
 }
 
-impl<'a, 'e> Records<'a, 'e> {
-    fn new(buffer: &'a [u8], length: usize, at: usize, edns: &'e mut Option<Edns>) -> Self {
+impl<'a, 'e> RecordReader<'a, 'e> {
+    fn new(buffer: &'a [u8], length: usize, offset: usize, edns: &'e mut Option<Edns>) -> Self {
         Self {
             packet: buffer.get(..length).unwrap_or_default(),
-            at,
+            offset,
             edns,
         }
     }
@@ -187,7 +187,7 @@ impl<'a, 'e> Records<'a, 'e> {
     fn walk(&mut self, header: &Header) -> Option<()> {
         let [_, answers, authority, additional] = header.counts;
         for _ in 0..u32::from(answers) + u32::from(authority) {
-            let record = self.record()?;
+            let record = self.read_record()?;
             // RFC 6891 §6.1.1: the OPT record "MAY be placed anywhere within the additional data
             // section", and nowhere else.
             if record.rtype == TYPE_OPT {
@@ -195,30 +195,30 @@ impl<'a, 'e> Records<'a, 'e> {
             }
         }
         for _ in 0..additional {
-            let record = self.record()?;
+            let record = self.read_record()?;
             if record.rtype != TYPE_OPT {
                 continue;
             }
             // RFC 6891 §6.1.1: "If a query message with more than one OPT RR is received, a FORMERR
             // (RCODE=1) MUST be returned." §6.1.2: its owner is the root.
-            if record.owner_octets != 1 || self.edns.is_some() {
+            if record.owner_length != 1 || self.edns.is_some() {
                 return None;
             }
-            *self.edns = Some(Edns::read(record.class, record.ttl, record.rdata)?);
+            *self.edns = Some(Edns::parse(record.class, record.ttl, record.rdata)?);
         }
         Some(())
     }
 
     #[inline]
-    fn record(&mut self) -> Option<Record<'a>> {
-        let start = self.at;
+    fn read_record(&mut self) -> Option<Record<'a>> {
+        let start = self.offset;
         self.skip_name()?;
-        let owner_octets = self.at - start;
+        let owner_bytes = self.offset - start;
         let fixed: &[u8; 10] = self.take(10)?.first_chunk()?;
         let [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1] = *fixed;
         let rdata = self.take(u16::from_be_bytes([l0, l1]).into())?;
         Some(Record {
-            owner_octets,
+            owner_length: owner_bytes,
             rtype: u16::from_be_bytes([t0, t1]),
             class: u16::from_be_bytes([c0, c1]),
             ttl: [ttl0, ttl1, ttl2, ttl3],
@@ -226,10 +226,10 @@ impl<'a, 'e> Records<'a, 'e> {
         })
     }
 
-    fn take(&mut self, octets: usize) -> Option<&'a [u8]> {
-        let end = self.at.checked_add(octets)?;
-        let taken = self.packet.get(self.at..end)?;
-        self.at = end;
+    fn take(&mut self, size: usize) -> Option<&'a [u8]> {
+        let end = self.offset.checked_add(size)?;
+        let taken = self.packet.get(self.offset..end)?;
+        self.offset = end;
         Some(taken)
     }
 
@@ -237,34 +237,34 @@ impl<'a, 'e> Records<'a, 'e> {
     /// that it terminates (RFC 1035 §4.1.4: "a prior occurance of the same name"), which rules out
     /// loops.
     fn skip_name(&mut self) -> Option<()> {
-        if self.packet.get(self.at) == Some(&0) {
-            self.at += 1;
+        if self.packet.get(self.offset) == Some(&0) {
+            self.offset += 1;
             return Some(()); // Fast path for the root, the owner of OPT records.
         }
         let mut end = None;
-        let (mut at, mut run, mut octets) = (self.at, self.at, 0_usize);
+        let (mut at, mut segment_start, mut size) = (self.offset, self.offset, 0_usize);
         loop {
-            let octet = *self.packet.get(at)?;
-            let length = usize::from(octet);
-            if length <= LABEL_OCTETS_MAX {
-                octets += 1 + length;
+            let byte = *self.packet.get(at)?;
+            let length = usize::from(byte);
+            if length <= MAX_LABEL_BYTES {
+                size += 1 + length;
                 at += 1 + length;
-                if octets > NAME_OCTETS_MAX {
+                if size > MAX_NAME_BYTES {
                     return None;
                 }
                 if length == 0 {
-                    self.at = end.unwrap_or(at);
+                    self.offset = end.unwrap_or(at);
                     return Some(());
                 }
-            } else if octet >= 0xc0 {
+            } else if byte >= 0xc0 {
                 let low = *self.packet.get(at + 1)?;
-                let target = usize::from(u16::from_be_bytes([octet & 0x3f, low]));
-                if target >= run || target < HEADER_OCTETS {
+                let target = usize::from(u16::from_be_bytes([byte & 0x3f, low]));
+                if target >= segment_start || target < HEADER_BYTES {
                     return None;
                 }
                 end = end.or(Some(at + 2));
                 at = target;
-                run = target;
+                segment_start = target;
             } else {
                 return None;
             }

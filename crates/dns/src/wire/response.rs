@@ -12,9 +12,9 @@ use hickory_proto::rr::{self, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
 use rand::seq::SliceRandom as _;
 
-use super::edns::Code;
+use super::edns::EdeCode;
 use super::name::Name;
-use crate::config::settings::{Home, Settings};
+use crate::config::settings::{Settings, ZoneMatch};
 
 /// Option code of an extended error (RFC 8914 §2).
 const EXTENDED_ERROR: u16 = 15;
@@ -22,7 +22,7 @@ const EXTENDED_ERROR: u16 = 15;
 const TRUNCATED: u8 = 0x02;
 
 /// Builds the response to `query` from the records, RCODE and extended errors in `found`.
-pub(crate) fn to_query(
+pub(crate) fn for_query(
     query: &Message,
     mut found: Message,
     client: IpAddr,
@@ -53,7 +53,7 @@ pub(crate) fn to_query(
 }
 
 /// Builds a SERVFAIL with one extended error.
-pub(crate) fn failure(code: Code) -> Message {
+pub(crate) fn servfail(code: EdeCode) -> Message {
     let mut message = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
     let error = EdnsOption::Unknown(EXTENDED_ERROR, (code as u16).to_be_bytes().into());
     message.edns.insert(Edns::new()).options_mut().insert(error);
@@ -106,10 +106,10 @@ pub(crate) fn alias_target(record: &Record) -> Option<&rr::Name> {
 }
 
 /// Finds the zone, if any, that `name` belongs to.
-pub(crate) fn home<'s>(name: &rr::Name, settings: &'s Settings) -> Home<'s> {
+pub(crate) fn match_zone<'s>(name: &rr::Name, settings: &'s Settings) -> ZoneMatch<'s> {
     let mut folded = Name::default();
-    let read = name.to_bytes().ok().and_then(|wire| folded.read(&wire));
-    read.map_or(Home::Outside, |_| settings.home(&folded))
+    let read = name.to_bytes().ok().and_then(|wire| folded.parse(&wire));
+    read.map_or(ZoneMatch::External, |_| settings.match_zone(&folded))
 }
 
 /// Shuffles each set of addresses, since most clients connect to the first.

@@ -5,36 +5,36 @@
 //! Long, because the event loop, the fault controls and the delivery of packets and streams all
 //! work on the same members, event queue and random generator.
 
-mod above;
-mod calendar;
-mod doubts;
+mod convergence;
+mod delegate;
+mod event_queue;
 mod payload;
-mod views;
+mod reachability;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use above::Above;
-use calendar::Calendar;
-use doubts::Doubts;
+use delegate::SimDelegate;
+use event_queue::EventQueue;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use reachability::UnreachableMarks;
 
-pub(crate) use doubts::SERVERS;
-use herald_gossip::actions::{Actions, Request, Time};
-use herald_gossip::swim::{Config, Input, Name, Node, State, Swim};
+use herald_gossip::actions::{Actions, StreamRequest, Time};
+use herald_gossip::swim::{Input, Name, Node, Swim, SwimConfig, SwimState};
 use herald_gossip::wire::{Message, StreamMessage, Versions};
 use payload::parts;
+pub(crate) use reachability::SERVERS;
 
 /// Size of a member's meta in bytes, about that of an agent's tags.
-pub(crate) const META_OCTETS: usize = 180;
+pub(crate) const META_BYTES: usize = 180;
 
 /// Interval between attempts to reconnect to a failed member, as in serf.
-const RECONNECT_EVERY: Duration = Duration::from_secs(30);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of packets that the socket of a paused member buffers.
-const SOCKET_PACKETS_MAX: usize = 200;
+const MAX_SOCKET_PACKETS: usize = 200;
 
 /// The faults that the network applies to traffic.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Conditions {
     /// Fraction of packets and streams that are lost.
     pub(crate) loss: f64,
     /// Fraction of packets that are duplicated.
-    pub(crate) repeated: f64,
+    pub(crate) duplication: f64,
     /// Minimum and maximum one-way delay. Packets may overtake each other.
     pub(crate) delay: (Duration, Duration),
 }
@@ -50,7 +50,7 @@ pub(crate) struct Conditions {
 /// A fast network without loss.
 pub(crate) const CALM: Conditions = Conditions {
     loss: 0.0,
-    repeated: 0.0,
+    duplication: 0.0,
     delay: (Duration::from_micros(100), Duration::from_millis(1)),
 };
 
@@ -59,26 +59,26 @@ pub(crate) const CALM: Conditions = Conditions {
 pub(crate) struct Traffic {
     pub(crate) packets: u64,
     pub(crate) messages: u64,
-    pub(crate) packet_octets: u64,
+    pub(crate) packet_bytes: u64,
     pub(crate) streams: u64,
-    pub(crate) stream_octets: u64,
+    pub(crate) stream_bytes: u64,
 }
 
 struct Member {
     swim: Swim,
-    above: Above,
+    delegate: SimDelegate,
     running: bool,
     /// The member to join through, until the join has succeeded.
     joining: Option<usize>,
     /// When the member's pause ends. Meanwhile `socket` buffers its packets.
-    paused: Option<Time>,
+    paused_until: Option<Time>,
     socket: Vec<(usize, Vec<u8>)>,
     /// When the member's next tick is scheduled.
-    wake: Option<Time>,
+    next_tick: Option<Time>,
 }
 
 #[derive(Debug)]
-enum Happening {
+enum SimEvent {
     Tick(usize),
     Resume(usize),
     Reconnect(usize),
@@ -86,12 +86,12 @@ enum Happening {
     Join(usize, usize),
     Packet(usize, usize, Vec<u8>),
     /// The request of a push/pull, and below its response.
-    Offer(usize, usize, bool, Vec<u8>),
-    Answer(usize, usize, Vec<u8>),
+    PushPullRequest(usize, usize, bool, Vec<u8>),
+    PushPullResponse(usize, usize, Vec<u8>),
     StreamPing(usize, usize, u32),
     StreamAck(usize, u32),
     /// The leader updates its set of watched members.
-    Review,
+    UpdateWatched,
 }
 
 /// The pool and its network.
@@ -107,12 +107,12 @@ pub(crate) struct Network {
     pub(crate) false_deaths_at_leader: usize,
     /// When each member was last declared dead by a peer.
     pub(crate) last_declared_dead: BTreeMap<usize, Time>,
-    pub(crate) doubts: Doubts,
-    config: Config,
-    meta_octets: usize,
+    pub(crate) unreachable_marks: UnreachableMarks,
+    config: SwimConfig,
+    meta_bytes: usize,
     members: Vec<Member>,
-    cuts: BTreeSet<(usize, usize)>,
-    calendar: Calendar<Happening>,
+    partitions: BTreeSet<(usize, usize)>,
+    events: EventQueue<SimEvent>,
     actions: Actions,
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn name_of(index: usize) -> Name {
 
 impl Network {
     /// Creates `count` members that do not know each other yet, each with meta of the given size.
-    pub(crate) fn new(seed: u64, config: Config, count: usize, meta_octets: usize) -> Self {
+    pub(crate) fn new(seed: u64, config: SwimConfig, count: usize, meta_bytes: usize) -> Self {
         let mut network = Self {
             now: Time::ZERO,
             conditions: CALM,
@@ -145,28 +145,33 @@ impl Network {
             false_deaths: 0,
             false_deaths_at_leader: 0,
             last_declared_dead: BTreeMap::new(),
-            doubts: Doubts::default(),
+            unreachable_marks: UnreachableMarks::default(),
             config,
-            meta_octets,
+            meta_bytes,
             members: Vec::new(),
-            cuts: BTreeSet::new(),
-            calendar: Calendar::default(),
+            partitions: BTreeSet::new(),
+            events: EventQueue::default(),
             actions: Actions::new(),
         };
         for index in 0..count {
-            let member = network.create(index);
+            let member = network.create_member(index);
             network.members.push(member);
             network.schedule_tick(index);
-            let first = network.random_time(RECONNECT_EVERY);
-            network.calendar.add(first, Happening::Reconnect(index));
+            let first = network.random_time(RECONNECT_INTERVAL);
+            network.events.schedule(first, SimEvent::Reconnect(index));
         }
         network
     }
 
     /// Creates a pool whose members all know each other. They share names and meta, so that 10,000
     /// fit in memory.
-    pub(crate) fn settled(seed: u64, config: Config, count: usize, meta_octets: usize) -> Self {
-        let mut network = Self::new(seed, config, count, meta_octets);
+    pub(crate) fn converged(
+        seed: u64,
+        config: SwimConfig,
+        count: usize,
+        meta_bytes: usize,
+    ) -> Self {
+        let mut network = Self::new(seed, config, count, meta_bytes);
         let nodes: Vec<_> = network
             .members
             .iter()
@@ -185,10 +190,10 @@ impl Network {
 
     /// Makes a member join through another, starting after the delay `after` and retrying until it
     /// succeeds.
-    pub(crate) fn join(&mut self, who: usize, through: usize, after: Duration) {
-        self.members[who].joining = Some(through);
-        self.calendar
-            .add(self.now + after, Happening::Join(who, through));
+    pub(crate) fn join(&mut self, joiner: usize, contact: usize, after: Duration) {
+        self.members[joiner].joining = Some(contact);
+        self.events
+            .schedule(self.now + after, SimEvent::Join(joiner, contact));
     }
 
     /// Stops a member without a leave.
@@ -198,27 +203,27 @@ impl Network {
     }
 
     /// Restarts a killed member with empty state and joins it through another.
-    pub(crate) fn restart(&mut self, index: usize, through: usize) {
-        self.members[index] = self.create(index);
+    pub(crate) fn restart(&mut self, index: usize, contact: usize) {
+        self.members[index] = self.create_member(index);
         self.schedule_tick(index);
-        self.join(index, through, Duration::ZERO);
+        self.join(index, contact, Duration::ZERO);
     }
 
     /// Freezes a member for `time` without its knowledge.
     pub(crate) fn pause(&mut self, index: usize, time: Duration) {
         let until = self.now + time;
-        self.members[index].paused = Some(until);
-        self.calendar.add(until, Happening::Resume(index));
+        self.members[index].paused_until = Some(until);
+        self.events.schedule(until, SimEvent::Resume(index));
     }
 
     /// Drops all traffic from one member to another.
-    pub(crate) fn cut(&mut self, from: usize, to: usize) {
-        self.cuts.insert((from, to));
+    pub(crate) fn partition(&mut self, from: usize, to: usize) {
+        self.partitions.insert((from, to));
     }
 
     /// Removes all partitions.
     pub(crate) fn heal(&mut self) {
-        self.cuts.clear();
+        self.partitions.clear();
     }
 
     /// Whether a member is running.
@@ -237,9 +242,9 @@ impl Network {
     /// Advances the simulation by `time`.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
-        while let Some((at, what)) = self.calendar.take_due(end) {
+        while let Some((at, event)) = self.events.pop_due(end) {
             self.now = at;
-            self.happen(what);
+            self.dispatch(event);
         }
         self.now = end;
     }
@@ -250,67 +255,69 @@ impl Network {
         &mut self,
         limit: Duration,
         step: Duration,
-        holds: impl Fn(&Self) -> Result<(), String>,
+        condition: impl Fn(&Self) -> Result<(), String>,
     ) -> Result<Duration, String> {
         let start = self.now;
         loop {
-            match holds(self) {
+            match condition(self) {
                 Ok(()) => return Ok(self.now.saturating_sub(start)),
-                Err(wrong) if self.now.saturating_sub(start) >= limit => {
-                    return Err(format!("after {limit:?} still: {wrong}"));
+                Err(error) if self.now.saturating_sub(start) >= limit => {
+                    return Err(format!("after {limit:?} still: {error}"));
                 }
                 Err(_) => self.run_for(step),
             }
         }
     }
 
-    fn create(&mut self, index: usize) -> Member {
+    fn create_member(&mut self, index: usize) -> Member {
         let own = Node {
             name: name_of(index),
             address: address_of(index),
-            meta: vec![0xff; self.meta_octets].into(),
+            meta: vec![0xff; self.meta_bytes].into(),
             versions: Versions::OWN,
         };
         Member {
             swim: Swim::new(self.config.clone(), own, self.random.random(), self.now),
-            above: Above::default(),
+            delegate: SimDelegate::default(),
             running: true,
             joining: None,
-            paused: None,
+            paused_until: None,
             socket: Vec::new(),
-            wake: None,
+            next_tick: None,
         }
     }
 
     fn schedule_tick(&mut self, index: usize) {
         let member = &mut self.members[index];
         let due = member.swim.deadline().max(self.now);
-        if member.wake.is_none_or(|wake| due < wake) {
-            member.wake = Some(due);
-            self.calendar.add(due, Happening::Tick(index));
+        if member.next_tick.is_none_or(|wake| due < wake) {
+            member.next_tick = Some(due);
+            self.events.schedule(due, SimEvent::Tick(index));
         }
     }
 
-    fn happen(&mut self, what: Happening) {
-        match what {
-            Happening::Tick(index) => self.tick(index),
-            Happening::Review => self.review(),
-            Happening::Resume(index) => self.resume(index),
-            Happening::Reconnect(index) => self.reconnect(index),
-            Happening::Join(who, through) => self.try_join(who, through),
-            Happening::Packet(from, to, payload) => self.receive(from, to, payload),
-            Happening::Offer(from, to, join, octets) => self.offered(from, to, join, &octets),
-            Happening::Answer(from, to, octets) => {
-                let joining = &mut self.members[to].joining;
-                joining.take_if(|through| *through == from);
-                self.merge(from, to, &octets);
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Tick(index) => self.tick(index),
+            SimEvent::UpdateWatched => self.update_watched(),
+            SimEvent::Resume(index) => self.resume(index),
+            SimEvent::Reconnect(index) => self.reconnect(index),
+            SimEvent::Join(joiner, contact) => self.try_join(joiner, contact),
+            SimEvent::Packet(from, to, payload) => self.receive(from, to, payload),
+            SimEvent::PushPullRequest(from, to, join, bytes) => {
+                self.on_push_pull_request(from, to, join, &bytes)
             }
-            Happening::StreamPing(from, to, sequence) => {
+            SimEvent::PushPullResponse(from, to, bytes) => {
+                let joining = &mut self.members[to].joining;
+                joining.take_if(|contact| *contact == from);
+                self.merge(from, to, &bytes);
+            }
+            SimEvent::StreamPing(from, to, sequence) => {
                 if self.is_awake(to) {
-                    self.stream(to, from, 20, Happening::StreamAck(from, sequence));
+                    self.stream(to, from, 20, SimEvent::StreamAck(from, sequence));
                 }
             }
-            Happening::StreamAck(index, sequence) => {
+            SimEvent::StreamAck(index, sequence) => {
                 self.handle(index, Input::StreamAck { sequence });
             }
         }
@@ -319,10 +326,10 @@ impl Network {
     fn tick(&mut self, index: usize) {
         let member = &mut self.members[index];
         // Skip a tick that an earlier one has superseded.
-        if member.wake != Some(self.now) || member.paused.is_some() {
+        if member.next_tick != Some(self.now) || member.paused_until.is_some() {
             return;
         }
-        member.wake = None;
+        member.next_tick = None;
         if member.swim.deadline() <= self.now {
             self.handle(index, Input::Tick);
         } else {
@@ -332,17 +339,17 @@ impl Network {
 
     fn resume(&mut self, index: usize) {
         let member = &mut self.members[index];
-        if member.paused.is_none_or(|until| until > self.now) {
+        if member.paused_until.is_none_or(|until| until > self.now) {
             return;
         }
-        member.paused = None;
-        member.wake = None;
-        let waiting = std::mem::take(&mut member.socket);
+        member.paused_until = None;
+        member.next_tick = None;
+        let buffered = std::mem::take(&mut member.socket);
         // Use the worst order: run the overdue timers before reading the buffered packets.
         if member.swim.deadline() <= self.now {
             self.handle(index, Input::Tick);
         }
-        for (from, payload) in waiting {
+        for (from, payload) in buffered {
             self.receive(from, index, payload);
         }
         self.schedule_tick(index);
@@ -351,36 +358,38 @@ impl Network {
     /// Tries to reconnect to a random failed member, with a probability of failed over alive
     /// members.
     fn reconnect(&mut self, index: usize) {
-        self.calendar
-            .add(self.now + RECONNECT_EVERY, Happening::Reconnect(index));
-        let above = &self.members[index].above;
-        let failed = above.failed.len();
+        self.events
+            .schedule(self.now + RECONNECT_INTERVAL, SimEvent::Reconnect(index));
+        let delegate = &self.members[index].delegate;
+        let failed = delegate.failed.len();
         if failed == 0 || !self.is_awake(index) {
             return;
         }
         let known = self.members[index].swim.nodes();
-        let alive = known.filter(|(_, state)| *state == State::Alive).count();
+        let alive = known
+            .filter(|(_, state)| *state == SwimState::Alive)
+            .count();
         if self.random.random_range(0..alive.max(1)) < failed {
-            let place = self.random.random_range(0..failed);
-            let target = self.members[index].above.failed.values().nth(place);
+            let position = self.random.random_range(0..failed);
+            let target = self.members[index].delegate.failed.values().nth(position);
             if let Some(to) = target.map(|&address| index_of(address)) {
                 self.exchange(index, to, true);
             }
         }
     }
 
-    fn try_join(&mut self, who: usize, through: usize) {
-        if self.is_running(who) && self.members[who].joining == Some(through) {
-            self.calendar.add(
+    fn try_join(&mut self, joiner: usize, contact: usize) {
+        if self.is_running(joiner) && self.members[joiner].joining == Some(contact) {
+            self.events.schedule(
                 self.now + Duration::from_secs(2),
-                Happening::Join(who, through),
+                SimEvent::Join(joiner, contact),
             );
-            self.exchange(who, through, true);
+            self.exchange(joiner, contact, true);
         }
     }
 
     fn is_awake(&self, index: usize) -> bool {
-        self.members[index].running && self.members[index].paused.is_none()
+        self.members[index].running && self.members[index].paused_until.is_none()
     }
 
     fn receive(&mut self, from: usize, to: usize, payload: Vec<u8>) {
@@ -388,8 +397,8 @@ impl Network {
         if !member.running {
             return;
         }
-        if member.paused.is_some() {
-            if member.socket.len() < SOCKET_PACKETS_MAX {
+        if member.paused_until.is_some() {
+            if member.socket.len() < MAX_SOCKET_PACKETS {
                 member.socket.push((from, payload));
             }
             return;
@@ -409,11 +418,11 @@ impl Network {
         }
         let mut actions = std::mem::take(&mut self.actions);
         (member.swim)
-            .handle(self.now, input, &mut member.above, &mut actions)
+            .handle(self.now, input, &mut member.delegate, &mut actions)
             .expect("everybody may join");
-        let lost = std::mem::take(&mut member.above.lost);
-        for verdict in std::mem::take(&mut member.above.verdicts) {
-            self.take_verdict(verdict);
+        let lost = std::mem::take(&mut member.delegate.new_deaths);
+        for result in std::mem::take(&mut member.delegate.reachability) {
+            self.apply_reachability(result);
         }
         self.count_deaths(index, &lost);
         for (to, _, payload) in actions.packets() {
@@ -421,11 +430,11 @@ impl Network {
         }
         for request in actions.requests.drain(..) {
             match request {
-                Request::Ping { to, sequence, .. } => {
+                StreamRequest::Ping { to, sequence, .. } => {
                     let to = index_of(to);
-                    self.stream(index, to, 40, Happening::StreamPing(index, to, sequence));
+                    self.stream(index, to, 40, SimEvent::StreamPing(index, to, sequence));
                 }
-                Request::Exchange { to, join } => self.exchange(index, index_of(to), join),
+                StreamRequest::PushPull { to, join } => self.exchange(index, index_of(to), join),
             }
         }
         actions.clear();
@@ -433,15 +442,15 @@ impl Network {
         self.schedule_tick(index);
     }
 
-    fn count_deaths(&mut self, of: usize, lost: &[SocketAddr]) {
+    fn count_deaths(&mut self, observer: usize, lost: &[SocketAddr]) {
         for &address in lost {
             let index = index_of(address);
             self.last_declared_dead.insert(index, self.now);
-            let cut =
-                (self.cuts.iter()).any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&of));
+            let cut = (self.partitions.iter())
+                .any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&observer));
             if self.is_awake(index) && !cut {
                 self.false_deaths += 1;
-                self.false_deaths_at_leader += usize::from(of == 0);
+                self.false_deaths_at_leader += usize::from(observer == 0);
             }
         }
     }
@@ -450,71 +459,81 @@ impl Network {
         self.traffic.packets += 1;
         self.traffic.messages += parts(payload).len() as u64;
         // Include the IP and UDP headers.
-        self.traffic.packet_octets += payload.len() as u64 + 28;
-        let copies = 1 + u32::from(self.random.random_bool(self.conditions.repeated));
+        self.traffic.packet_bytes += payload.len() as u64 + 28;
+        let copies = 1 + u32::from(self.random.random_bool(self.conditions.duplication));
         for _ in 0..copies {
             if !self.is_lost(from, to) {
                 let at = self.now + self.delay();
-                self.calendar
-                    .add(at, Happening::Packet(from, to, payload.to_vec()));
+                self.events
+                    .schedule(at, SimEvent::Packet(from, to, payload.to_vec()));
             }
         }
     }
 
     fn exchange(&mut self, from: usize, to: usize, join: bool) {
         let member = &mut self.members[from];
-        let mut octets = Vec::new();
-        (member.swim).write_exchange(join, true, &mut member.above, &mut octets);
-        let length = octets.len();
-        self.stream(from, to, length, Happening::Offer(from, to, join, octets));
+        let mut bytes = Vec::new();
+        (member.swim).write_push_pull(join, true, &mut member.delegate, &mut bytes);
+        let length = bytes.len();
+        self.stream(
+            from,
+            to,
+            length,
+            SimEvent::PushPullRequest(from, to, join, bytes),
+        );
     }
 
-    fn offered(&mut self, from: usize, to: usize, join: bool, octets: &[u8]) {
+    fn on_push_pull_request(&mut self, from: usize, to: usize, join: bool, bytes: &[u8]) {
         if !self.is_awake(to) {
             return;
         }
         let member = &mut self.members[to];
-        let mut answer = Vec::new();
-        (member.swim).write_exchange(join, true, &mut member.above, &mut answer);
-        let length = answer.len();
-        self.stream(to, from, length, Happening::Answer(to, from, answer));
-        self.merge(from, to, octets);
+        let mut response = Vec::new();
+        (member.swim).write_push_pull(join, true, &mut member.delegate, &mut response);
+        let length = response.len();
+        self.stream(
+            to,
+            from,
+            length,
+            SimEvent::PushPullResponse(to, from, response),
+        );
+        self.merge(from, to, bytes);
     }
 
-    fn merge(&mut self, from: usize, to: usize, octets: &[u8]) {
+    fn merge(&mut self, from: usize, to: usize, bytes: &[u8]) {
         if !self.is_awake(to) {
             return;
         }
-        let message = StreamMessage::decode(octets).expect("a sent message decodes");
+        let message = StreamMessage::decode(bytes).expect("a sent message decodes");
         let StreamMessage::PushPull(remote) = message else {
             panic!("an exchange is expected");
         };
         let from = address_of(from);
-        self.handle(to, Input::Exchange { from, remote });
+        self.handle(to, Input::PushPull { from, remote });
     }
 
     /// Sends an event over a stream, which needs both directions to work.
-    fn stream(&mut self, from: usize, to: usize, octets: usize, what: Happening) {
+    fn stream(&mut self, from: usize, to: usize, bytes: usize, event: SimEvent) {
         self.traffic.streams += 1;
-        self.traffic.stream_octets += octets as u64;
-        if self.is_lost(from, to) || self.cuts.contains(&(to, from)) {
+        self.traffic.stream_bytes += bytes as u64;
+        if self.is_lost(from, to) || self.partitions.contains(&(to, from)) {
             return;
         }
         let at = self.now + self.delay() + self.delay();
-        self.calendar.add(at, what);
+        self.events.schedule(at, event);
     }
 
     fn is_lost(&mut self, from: usize, to: usize) -> bool {
-        self.cuts.contains(&(from, to)) || self.random.random_bool(self.conditions.loss)
+        self.partitions.contains(&(from, to)) || self.random.random_bool(self.conditions.loss)
     }
 
     fn delay(&mut self) -> Duration {
-        let (least, most) = self.conditions.delay;
-        least + self.random_time(most.saturating_sub(least))
+        let (min, max) = self.conditions.delay;
+        min + self.random_time(max.saturating_sub(min))
     }
 
     /// Returns a random duration below the given maximum.
-    pub(crate) fn random_time(&mut self, most: Duration) -> Duration {
-        most.mul_f64(self.random.random())
+    pub(crate) fn random_time(&mut self, max: Duration) -> Duration {
+        max.mul_f64(self.random.random())
     }
 }

@@ -7,9 +7,9 @@ pub(super) fn parts(payload: &[u8]) -> Vec<&[u8]> {
     }
     let count = usize::from(payload[1]);
     let (lengths, mut bodies) = payload[2..].split_at(2 * count);
-    let length = |octets: &[u8]| usize::from(u16::from_be_bytes([octets[0], octets[1]]));
-    let part = |octets: &[u8]| {
-        let (part, rest) = bodies.split_at(length(octets));
+    let length = |bytes: &[u8]| usize::from(u16::from_be_bytes([bytes[0], bytes[1]]));
+    let part = |bytes: &[u8]| {
+        let (part, rest) = bodies.split_at(length(bytes));
         bodies = rest;
         part
     };

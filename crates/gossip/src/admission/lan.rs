@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use crate::tags::{self, Agent, Build, Role, text};
+use crate::tags::{self, AgentTags, Build, Role, tag_value};
 
-use super::{Admission, Candidate, Refusal};
+use super::{Admission, AdmissionError, Candidate};
 
 /// The first Consul release with unique node IDs. Older agents may share their machine's ID.
 const IDS_UNIQUE_SINCE: Build = Build {
@@ -23,71 +23,71 @@ const IDS_UNIQUE_SINCE: Build = Build {
 /// Dead and left members are exempt from the ID and implementation checks: this agent may be
 /// replacing them, or they may have been stopped to let it join.
 #[derive(Clone, Debug)]
-pub struct Lan {
+pub struct LanAdmission {
     name: String,
     ip: IpAddr,
     id: String,
     datacenter: String,
-    server: bool,
+    is_server: bool,
 }
 
-impl Lan {
+impl LanAdmission {
     /// Creates the rules for the local agent `own`, whose address is `ip`.
-    pub fn new(own: &Agent, ip: IpAddr) -> Self {
+    pub fn new(own: &AgentTags, ip: IpAddr) -> Self {
         Self {
             name: own.node.to_string(),
             ip: ip.to_canonical(),
             id: own.id.to_string(),
             datacenter: own.datacenter.to_string(),
-            server: own.server.is_some(),
+            is_server: own.server.is_some(),
         }
     }
 
     /// Rejects servers of another implementation if this agent is a server.
-    fn validate_kind(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
-        if !self.is_of_another_kind(candidate) {
+    fn check_implementation(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
+        if !self.is_incompatible_server(candidate) {
             return Ok(());
         }
-        let build = text(candidate.tags, "build");
-        let what = format!(
+        let build = tag_value(candidate.tags, "build");
+        let reason = format!(
             "is a server of another kind (build '{build}'), which cannot share a pool with this one"
         );
-        refuse(candidate.name, &what)
+        reject(candidate.name, &reason)
     }
 
     /// Whether a live node with another name has this agent's ID. It may be this agent under a
     /// former name.
     fn has_own_id(&self, candidate: &Candidate<'_>) -> bool {
-        let id = text(candidate.tags, "id");
+        let id = tag_value(candidate.tags, "id");
         candidate.is_present() && candidate.name != self.name && id.eq_ignore_ascii_case(&self.id)
     }
 
-    fn is_of_another_kind(&self, candidate: &Candidate<'_>) -> bool {
-        self.server && tags::is_foreign_server(candidate.tags) && candidate.is_present()
+    fn is_incompatible_server(&self, candidate: &Candidate<'_>) -> bool {
+        self.is_server && tags::is_non_herald_server(candidate.tags) && candidate.is_present()
     }
 
     /// Whether the candidate is this agent or its predecessor, since only one of them can own the
     /// address. A predecessor's state must neither keep this agent out nor go unrefuted.
-    fn is_own(&self, candidate: &Candidate<'_>) -> bool {
+    fn is_self(&self, candidate: &Candidate<'_>) -> bool {
         candidate.name == self.name && candidate.address.ip().to_canonical() == self.ip
     }
 }
 
-impl Admission for Lan {
-    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
+impl Admission for LanAdmission {
+    fn check_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
         let mut names_by_id = HashMap::new();
         for candidate in candidates {
-            self.may_enter(candidate)?;
-            let id = text(candidate.tags, "id");
+            self.check_node(candidate)?;
+            let id = tag_value(candidate.tags, "id");
             if id.is_empty() || !candidate.is_present() {
                 continue;
             }
             let other = names_by_id.get(&id.to_ascii_lowercase());
             if let Some(other) = other.filter(|other| **other != candidate.name) {
-                let what = format!("has conflicting node ID '{id}' with member '{other}'");
-                return refuse(candidate.name, &what);
+                let reason = format!("has conflicting node ID '{id}' with member '{other}'");
+                return reject(candidate.name, &reason);
             }
-            let build = Build::find(text(candidate.tags, "build"));
+            let build = Build::find(tag_value(candidate.tags, "build"));
             if build.is_some_and(|build| build >= IDS_UNIQUE_SINCE) {
                 names_by_id.insert(id.to_ascii_lowercase(), candidate.name);
             }
@@ -95,52 +95,52 @@ impl Admission for Lan {
         Ok(())
     }
 
-    fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
-        if self.is_own(candidate) {
+    fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
+        if self.is_self(candidate) {
             return Ok(());
         }
         let (name, tags) = (candidate.name, candidate.tags);
-        let id = text(tags, "id");
+        let id = tag_value(tags, "id");
         if self.has_own_id(candidate) {
-            return refuse(
+            return reject(
                 name,
                 &format!("has conflicting node ID '{id}' with this agent's ID"),
             );
         }
-        let datacenter = text(tags, "dc");
-        if Role::of(tags) != Role::Unknown && datacenter != self.datacenter {
-            return refuse(name, &format!("part of wrong datacenter '{datacenter}'"));
+        let datacenter = tag_value(tags, "dc");
+        if Role::from_tags(tags) != Role::Unknown && datacenter != self.datacenter {
+            return reject(name, &format!("part of wrong datacenter '{datacenter}'"));
         }
-        match text(tags, "segment") {
-            "" => self.validate_kind(candidate),
-            segment => refuse(
+        match tag_value(tags, "segment") {
+            "" => self.check_implementation(candidate),
+            segment => reject(
                 name,
                 &format!("part of wrong segment '{segment}' (expected '')"),
             ),
         }
     }
 
-    fn obstacles(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
+    fn merge_blockers(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
         let mut holders: HashMap<_, Vec<usize>> = HashMap::new();
-        let mut obstacles = BTreeSet::new();
-        for (place, candidate) in candidates.iter().enumerate() {
-            if self.is_own(candidate) || !candidate.is_present() {
+        let mut blockers = BTreeSet::new();
+        for (index, candidate) in candidates.iter().enumerate() {
+            if self.is_self(candidate) || !candidate.is_present() {
                 continue;
             }
-            if self.has_own_id(candidate) || self.is_of_another_kind(candidate) {
-                obstacles.insert(place);
+            if self.has_own_id(candidate) || self.is_incompatible_server(candidate) {
+                blockers.insert(index);
             }
-            let id = text(candidate.tags, "id").to_ascii_lowercase();
+            let id = tag_value(candidate.tags, "id").to_ascii_lowercase();
             if !id.is_empty() {
-                holders.entry(id).or_default().push(place);
+                holders.entry(id).or_default().push(index);
             }
         }
-        let several = holders.into_values().filter(|places| places.len() > 1);
-        obstacles.extend(several.flatten());
-        obstacles.into_iter().collect()
+        let duplicated = holders.into_values().filter(|indexes| indexes.len() > 1);
+        blockers.extend(duplicated.flatten());
+        blockers.into_iter().collect()
     }
 }
 
-fn refuse(name: &str, what: &str) -> Result<(), Refusal> {
-    Err(Refusal(format!("Member '{name}' {what}")))
+fn reject(name: &str, reason: &str) -> Result<(), AdmissionError> {
+    Err(AdmissionError(format!("Member '{name}' {reason}")))
 }

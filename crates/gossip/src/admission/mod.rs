@@ -1,6 +1,6 @@
 //! Admission rules for a pool, checked before a join, on a merge, and for each individual node.
 //!
-//! [`Lan`] and [`Wan`] apply the same checks as Consul, with the same messages, plus one more:
+//! [`LanAdmission`] and [`WanAdmission`] apply the same checks as Consul, with the same messages, plus one more:
 //! herald and Consul servers never share a LAN pool, because a leader assumes that it can replicate
 //! to every server there.
 
@@ -10,10 +10,10 @@ mod wan;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-pub use lan::Lan;
-pub use wan::Wan;
+pub use lan::LanAdmission;
+pub use wan::WanAdmission;
 
-use super::node::State;
+use super::node::SwimState;
 
 /// A node that is in the pool, or wants to enter it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,20 +25,20 @@ pub struct Candidate<'a> {
     /// Its tags.
     pub tags: &'a BTreeMap<String, String>,
     /// Its state, as the reporting node sees it.
-    pub state: State,
+    pub state: SwimState,
 }
 
 impl Candidate<'_> {
     /// Whether it is reported as alive or suspect.
     fn is_present(&self) -> bool {
-        matches!(self.state, State::Alive | State::Suspect)
+        matches!(self.state, SwimState::Alive | SwimState::Suspect)
     }
 }
 
 /// Why a node was rejected, as a message for operators that names the node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refusal(pub String);
+pub struct AdmissionError(pub String);
 
 /// Decides which nodes may be in a pool. Called by the task that owns the pool; must not block.
 pub trait Admission: Send + Sync + 'static {
@@ -47,8 +47,8 @@ pub trait Admission: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason why it may not.
-    fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal> {
-        self.may_merge(present)
+    fn check_join(&self, present: &[Candidate<'_>]) -> Result<(), AdmissionError> {
+        self.check_merge(present)
     }
 
     /// Checks whether all `candidates`, the members on the other side of a join, may share a pool
@@ -56,29 +56,29 @@ pub trait Admission: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason for the rejection. None of the candidates is admitted.
-    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
-        candidates.iter().try_for_each(|it| self.may_enter(it))
+    fn check_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
+        candidates.iter().try_for_each(|it| self.check_node(it))
     }
 
     /// Checks whether a single reported node may be in the pool.
     ///
     /// # Errors
     /// The reason why the node is not admitted.
-    fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal>;
+    fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError>;
 
     /// Returns the indexes of the `candidates` that would prevent a merge. Stopped members are
     /// listed as alive for a while, so these are pinged before a merge is rejected because of them.
-    fn obstacles(&self, _candidates: &[Candidate<'_>]) -> Vec<usize> {
+    fn merge_blockers(&self, _candidates: &[Candidate<'_>]) -> Vec<usize> {
         Vec::new()
     }
 }
 
 /// Admits every node: a pool of plain serf agents.
 #[derive(Clone, Copy, Debug)]
-pub struct Open;
+pub struct AdmitAll;
 
-impl Admission for Open {
-    fn may_enter(&self, _candidate: &Candidate<'_>) -> Result<(), Refusal> {
+impl Admission for AdmitAll {
+    fn check_node(&self, _candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         Ok(())
     }
 }

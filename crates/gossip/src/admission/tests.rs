@@ -1,41 +1,41 @@
 use super::*;
 use crate::serf::Tags;
-use crate::tags::{Agent, AgentServer};
+use crate::tags::{AgentTags, ServerTags};
 
 const OWN_ID: &str = "00000000-0000-0000-0000-0000000000aa";
 const OTHER_ID: &str = "00000000-0000-0000-0000-0000000000bb";
 
 /// A test member with the tags that admission looks at.
 #[derive(Clone)]
-struct Somebody {
+struct TestMember {
     name: String,
     address: SocketAddr,
     tags: Tags,
-    state: State,
+    state: SwimState,
 }
 
-impl Somebody {
+impl TestMember {
     fn new(name: &str, tags: &[(&str, &str)]) -> Self {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         Self {
             name: name.to_owned(),
             address: ([10, 0, 0, 9], 8301).into(),
             tags: tags.iter().map(owned).collect(),
-            state: State::Alive,
+            state: SwimState::Alive,
         }
     }
 
-    fn with(mut self, name: &str, value: &str) -> Self {
+    fn with_tag(mut self, name: &str, value: &str) -> Self {
         self.tags.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    fn now(mut self, state: State) -> Self {
+    fn with_state(mut self, state: SwimState) -> Self {
         self.state = state;
         self
     }
 
-    fn at(mut self, ip: [u8; 4]) -> Self {
+    fn with_ip(mut self, ip: [u8; 4]) -> Self {
         self.address = (ip, 8301).into();
         self
     }
@@ -50,7 +50,7 @@ impl Somebody {
     }
 }
 
-fn consul_server(name: &str) -> Somebody {
+fn consul_server(name: &str) -> TestMember {
     let tags = [
         ("role", "consul"),
         ("dc", "dc1"),
@@ -59,203 +59,227 @@ fn consul_server(name: &str) -> Somebody {
         ("vsn", "2"),
         ("build", "1.8.7:"),
     ];
-    Somebody::new(name, &tags)
+    TestMember::new(name, &tags)
 }
 
-fn consul_client(name: &str) -> Somebody {
+fn consul_client(name: &str) -> TestMember {
     let tags = [
         ("role", "node"),
         ("dc", "dc1"),
         ("segment", ""),
         ("build", "1.8.7:"),
     ];
-    Somebody::new(name, &tags)
+    TestMember::new(name, &tags)
 }
 
-fn herald_server(name: &str) -> Somebody {
+fn herald_server(name: &str) -> TestMember {
     consul_server(name)
-        .with("build", "1.8.7:herald")
-        .with("impl", "herald/0.1.0")
+        .with_tag("build", "1.8.7:herald")
+        .with_tag("impl", "herald/0.1.0")
 }
 
-fn plain(name: &str) -> Somebody {
-    Somebody::new(name, &[])
+fn plain_serf_agent(name: &str) -> TestMember {
+    TestMember::new(name, &[])
 }
 
 /// Returns the rules of agent `n1` at 10.0.0.1.
-fn lan(server: bool) -> Lan {
-    let as_server = AgentServer {
+fn lan(server: bool) -> LanAdmission {
+    let as_server = ServerTags {
         port: 8300,
         wan_join_port: None,
         bootstrap: false,
         expect: 3,
         tls: false,
-        commands: 2,
+        max_command_kind: 2,
     };
-    let own = Agent {
+    let own = AgentTags {
         node: "n1".parse().unwrap(),
         id: OWN_ID.parse().unwrap(),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
         server: server.then_some(as_server),
     };
-    Lan::new(&own, [10, 0, 0, 1].into())
+    LanAdmission::new(&own, [10, 0, 0, 1].into())
 }
 
 /// Runs all three admission checks on a single member and asserts that they agree.
-fn verdict(rules: &impl Admission, somebody: &Somebody) -> Result<(), String> {
-    let candidate = somebody.candidate();
-    let enter = rules.may_enter(&candidate);
-    assert_eq!(rules.may_merge(std::slice::from_ref(&candidate)), enter);
-    assert_eq!(rules.may_join(std::slice::from_ref(&candidate)), enter);
-    enter.map_err(|Refusal(text)| text)
+fn admit(rules: &impl Admission, member: &TestMember) -> Result<(), String> {
+    let candidate = member.candidate();
+    let enter = rules.check_node(&candidate);
+    assert_eq!(rules.check_merge(std::slice::from_ref(&candidate)), enter);
+    assert_eq!(rules.check_join(std::slice::from_ref(&candidate)), enter);
+    enter.map_err(|AdmissionError(text)| text)
 }
 
-fn merge(rules: &Lan, all: &[Somebody]) -> Result<(), String> {
-    let candidates: Vec<_> = all.iter().map(Somebody::candidate).collect();
-    let merged = rules.may_merge(&candidates);
-    assert_eq!(rules.may_join(&candidates), merged);
-    merged.map_err(|Refusal(text)| text)
+fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), String> {
+    let candidates: Vec<_> = all.iter().map(TestMember::candidate).collect();
+    let merged = rules.check_merge(&candidates);
+    assert_eq!(rules.check_join(&candidates), merged);
+    merged.map_err(|AdmissionError(text)| text)
 }
 
 #[test]
-fn agents_of_the_datacenter_and_plain_ones_may_enter() {
+fn admits_local_agents_and_plain_serf_agents() {
     for rules in [lan(true), lan(false)] {
-        for somebody in [
+        for member in [
             consul_client("c1"),
             herald_server("h1"),
-            plain("p1"),
-            Somebody::new("w1", &[("role", "web"), ("dc", "elsewhere")]),
+            plain_serf_agent("p1"),
+            TestMember::new("w1", &[("role", "web"), ("dc", "elsewhere")]),
         ] {
-            assert_eq!(verdict(&rules, &somebody), Ok(()), "{}", somebody.name);
+            assert_eq!(admit(&rules, &member), Ok(()), "{}", member.name);
         }
     }
 }
 
 #[test]
-fn members_of_another_datacenter_or_segment_are_refused() {
-    for (somebody, expected) in [
+fn rejects_other_datacenter_or_segment() {
+    for (member, expected) in [
         (
-            consul_client("c1").with("dc", "dc2"),
+            consul_client("c1").with_tag("dc", "dc2"),
             "Member 'c1' part of wrong datacenter 'dc2'",
         ),
         (
-            herald_server("h1").with("dc", "dc2"),
+            herald_server("h1").with_tag("dc", "dc2"),
             "Member 'h1' part of wrong datacenter 'dc2'",
         ),
         (
-            Somebody::new("c2", &[("role", "node")]),
+            TestMember::new("c2", &[("role", "node")]),
             "Member 'c2' part of wrong datacenter ''",
         ),
         (
-            consul_client("c3").with("segment", "alpha"),
+            consul_client("c3").with_tag("segment", "alpha"),
             "Member 'c3' part of wrong segment 'alpha' (expected '')",
         ),
         (
-            plain("p1").with("segment", "alpha"),
+            plain_serf_agent("p1").with_tag("segment", "alpha"),
             "Member 'p1' part of wrong segment 'alpha' (expected '')",
         ),
     ] {
         for rules in [lan(true), lan(false)] {
-            assert_eq!(verdict(&rules, &somebody), Err(expected.to_owned()));
+            assert_eq!(admit(&rules, &member), Err(expected.to_owned()));
         }
     }
 }
 
 #[test]
-fn one_bad_member_keeps_all_of_its_side_out() {
-    let all = [consul_client("c1"), consul_client("c2").with("dc", "dc2")];
+fn one_bad_member_rejects_the_whole_merge() {
+    let all = [
+        consul_client("c1"),
+        consul_client("c2").with_tag("dc", "dc2"),
+    ];
     let expected = "Member 'c2' part of wrong datacenter 'dc2'";
     assert_eq!(merge(&lan(false), &all), Err(expected.to_owned()));
 }
 
 #[test]
-fn another_member_with_the_id_of_this_agent_is_refused() {
-    let somebody = consul_client("c1").with("id", OWN_ID);
+fn rejects_member_with_this_agents_id() {
+    let member = consul_client("c1").with_tag("id", OWN_ID);
     let expected = format!("Member 'c1' has conflicting node ID '{OWN_ID}' with this agent's ID");
-    assert_eq!(verdict(&lan(false), &somebody), Err(expected));
-    let capitals = OWN_ID.to_uppercase();
-    assert!(verdict(&lan(false), &consul_client("c1").with("id", &capitals)).is_err());
+    assert_eq!(admit(&lan(false), &member), Err(expected));
+    let uppercase = OWN_ID.to_uppercase();
+    assert!(admit(&lan(false), &consul_client("c1").with_tag("id", &uppercase)).is_err());
     // A dead or left former name of this agent is not a conflict.
-    for state in [State::Dead, State::Left] {
-        assert_eq!(verdict(&lan(false), &somebody.clone().now(state)), Ok(()));
+    for state in [SwimState::Dead, SwimState::Left] {
+        assert_eq!(
+            admit(&lan(false), &member.clone().with_state(state)),
+            Ok(())
+        );
     }
 }
 
 #[test]
-fn two_members_with_one_id_are_refused_unless_one_is_old_or_gone() {
-    let first = consul_client("c1").with("id", OTHER_ID);
-    let second = consul_client("c2").with("id", OTHER_ID);
+fn rejects_duplicate_ids_unless_one_is_old_or_gone() {
+    let first = consul_client("c1").with_tag("id", OTHER_ID);
+    let second = consul_client("c2").with_tag("id", OTHER_ID);
     let conflict = format!("Member 'c2' has conflicting node ID '{OTHER_ID}' with member 'c1'");
-    let merged = |first: Somebody, second: Somebody| merge(&lan(false), &[first, second]);
+    let merged = |first: TestMember, second: TestMember| merge(&lan(false), &[first, second]);
     assert_eq!(merged(first.clone(), second.clone()), Err(conflict.clone()));
-    for state in [State::Dead, State::Left] {
-        assert_eq!(merged(first.clone(), second.clone().now(state)), Ok(()));
-        assert_eq!(merged(first.clone().now(state), second.clone()), Ok(()));
+    for state in [SwimState::Dead, SwimState::Left] {
+        assert_eq!(
+            merged(first.clone(), second.clone().with_state(state)),
+            Ok(())
+        );
+        assert_eq!(
+            merged(first.clone().with_state(state), second.clone()),
+            Ok(())
+        );
     }
-    let suspect = second.clone().now(State::Suspect);
+    let suspect = second.clone().with_state(SwimState::Suspect);
     assert_eq!(merged(first.clone(), suspect), Err(conflict.clone()));
     assert_eq!(
-        merged(first.clone().with("build", "0.8.4"), second.clone()),
+        merged(first.clone().with_tag("build", "0.8.4"), second.clone()),
         Ok(())
     );
     assert_eq!(
-        merged(first.clone().with("build", "?"), second.clone()),
+        merged(first.clone().with_tag("build", "?"), second.clone()),
         Ok(())
     );
-    let oldest = first.clone().with("build", "0.8.5");
+    let oldest = first.clone().with_tag("build", "0.8.5");
     assert_eq!(merged(oldest, second.clone()), Err(conflict));
-    assert_eq!(merged(first.with("id", ""), second.with("id", "")), Ok(()));
+    assert_eq!(
+        merged(first.with_tag("id", ""), second.with_tag("id", "")),
+        Ok(())
+    );
 }
 
 #[test]
-fn a_server_keeps_servers_of_consul_out_while_they_are_there() {
+fn server_rejects_live_consul_servers() {
     let expected = "Member 's1' is a server of another kind (build '1.8.7:'), \
         which cannot share a pool with this one";
-    for state in [State::Alive, State::Suspect] {
-        let somebody = consul_server("s1").now(state);
-        assert_eq!(verdict(&lan(true), &somebody), Err(expected.to_owned()));
-        let all = [consul_client("c1"), herald_server("h1"), somebody];
+    for state in [SwimState::Alive, SwimState::Suspect] {
+        let member = consul_server("s1").with_state(state);
+        assert_eq!(admit(&lan(true), &member), Err(expected.to_owned()));
+        let all = [consul_client("c1"), herald_server("h1"), member];
         assert_eq!(merge(&lan(true), &all), Err(expected.to_owned()));
     }
     // Even with incomplete tags, a leader would treat this member as a server.
-    let odd = Somebody::new("s2", &[("role", "consul"), ("dc", "dc1")]);
-    assert!(verdict(&lan(true), &odd).is_err());
-    let other = consul_server("s3").with("impl", "somebody/1");
-    assert!(verdict(&lan(true), &other).is_err());
+    let odd = TestMember::new("s2", &[("role", "consul"), ("dc", "dc1")]);
+    assert!(admit(&lan(true), &odd).is_err());
+    let other = consul_server("s3").with_tag("impl", "somebody/1");
+    assert!(admit(&lan(true), &other).is_err());
 }
 
 #[test]
 fn herald_servers_join_through_surviving_clients_that_list_stopped_consul_servers() {
-    let left_behind = [
+    let survivors = [
         consul_client("c1"),
         consul_client("c2"),
-        consul_server("s1").now(State::Dead),
-        consul_server("s2").now(State::Left),
-        consul_server("s3").now(State::Dead).at([10, 0, 0, 3]),
+        consul_server("s1").with_state(SwimState::Dead),
+        consul_server("s2").with_state(SwimState::Left),
+        consul_server("s3")
+            .with_state(SwimState::Dead)
+            .with_ip([10, 0, 0, 3]),
         herald_server("h2"),
     ];
-    assert_eq!(merge(&lan(true), &left_behind), Ok(()));
-    for somebody in &left_behind {
-        assert_eq!(verdict(&lan(true), somebody), Ok(()), "{}", somebody.name);
+    assert_eq!(merge(&lan(true), &survivors), Ok(()));
+    for member in &survivors {
+        assert_eq!(admit(&lan(true), member), Ok(()), "{}", member.name);
     }
 }
 
 #[test]
-fn a_herald_server_takes_the_place_of_a_consul_server_of_its_name_and_address() {
-    let before = consul_server("n1").with("id", OWN_ID).at([10, 0, 0, 1]);
-    for state in [State::Alive, State::Suspect, State::Dead, State::Left] {
-        let before = before.clone().now(state);
-        assert_eq!(verdict(&lan(true), &before), Ok(()));
-        let moved = before.clone().with("dc", "dc2");
-        assert_eq!(verdict(&lan(true), &moved), Ok(()));
+fn herald_server_replaces_consul_server_with_same_name_and_address() {
+    let before = consul_server("n1")
+        .with_tag("id", OWN_ID)
+        .with_ip([10, 0, 0, 1]);
+    for state in [
+        SwimState::Alive,
+        SwimState::Suspect,
+        SwimState::Dead,
+        SwimState::Left,
+    ] {
+        let before = before.clone().with_state(state);
+        assert_eq!(admit(&lan(true), &before), Ok(()));
+        let moved = before.clone().with_tag("dc", "dc2");
+        assert_eq!(admit(&lan(true), &moved), Ok(()));
     }
     // At another address it is a different node, which is still alive.
-    assert!(verdict(&lan(true), &before.at([10, 0, 0, 2])).is_err());
+    assert!(admit(&lan(true), &before.with_ip([10, 0, 0, 2])).is_err());
 }
 
 #[test]
-fn a_client_joins_either_kind_of_servers() {
+fn client_joins_herald_or_consul_servers() {
     let all = [
         consul_server("s1"),
         consul_server("s2"),
@@ -267,30 +291,30 @@ fn a_client_joins_either_kind_of_servers() {
 }
 
 #[test]
-fn the_wan_pool_has_servers_of_both_kinds_and_nobody_else() {
-    for somebody in [
+fn wan_pool_admits_only_servers() {
+    for member in [
         consul_server("s1.dc1"),
-        herald_server("h1.dc2").with("dc", "dc2"),
+        herald_server("h1.dc2").with_tag("dc", "dc2"),
     ] {
         assert_eq!(
-            verdict(&Wan::new("dc1".parse().unwrap()), &somebody),
+            admit(&WanAdmission::new("dc1".parse().unwrap()), &member),
             Ok(())
         );
     }
-    for somebody in [
+    for member in [
         consul_client("c1"),
-        plain("c1"),
-        consul_server("c1").with("port", "x"),
+        plain_serf_agent("c1"),
+        consul_server("c1").with_tag("port", "x"),
     ] {
         let expected = "Member 'c1' is not a server";
         assert_eq!(
-            verdict(&Wan::new("dc1".parse().unwrap()), &somebody),
+            admit(&WanAdmission::new("dc1".parse().unwrap()), &member),
             Err(expected.to_owned())
         );
         assert_eq!(
-            verdict(
-                &Wan::new("dc1".parse().unwrap()),
-                &somebody.now(State::Left)
+            admit(
+                &WanAdmission::new("dc1".parse().unwrap()),
+                &member.with_state(SwimState::Left)
             ),
             Ok(())
         );
@@ -298,32 +322,35 @@ fn the_wan_pool_has_servers_of_both_kinds_and_nobody_else() {
 }
 
 #[test]
-fn an_open_pool_lets_everybody_in() {
+fn admit_all_accepts_any_member() {
     assert_eq!(
-        verdict(&Open, &consul_server("s1").with("dc", "dc2")),
+        admit(&AdmitAll, &consul_server("s1").with_tag("dc", "dc2")),
         Ok(())
     );
 }
 
 #[test]
-fn a_second_cluster_of_this_name_is_not_joined_once_the_own_one_is_known() {
-    let rules = Wan::new("dc1".parse().unwrap());
+fn rejects_other_cluster_with_same_datacenter_name() {
+    let rules = WanAdmission::new("dc1".parse().unwrap());
     let (own, new, consul) = (
         herald_server("own.dc1"),
         herald_server("new.dc1"),
         consul_server("c.dc1"),
     );
-    let all = [&own, &new, &consul].map(Somebody::candidate);
-    assert_eq!(rules.may_join(&all), Ok(()));
-    rules.know_cluster(|node| node != "own");
-    let refusal = rules.may_join(&all).unwrap_err().0;
+    let all = [&own, &new, &consul].map(TestMember::candidate);
+    assert_eq!(rules.check_join(&all), Ok(()));
+    rules.set_cluster_filter(|node| node != "own");
+    let error = rules.check_join(&all).unwrap_err().0;
     let expected = "another cluster has the name of this datacenter, 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
-    assert_eq!((&*refusal, rules.obstacles(&all)), (expected, vec![1, 2]));
-    // A new server of this cluster may reach the WAN pool before the LAN pool.
-    assert_eq!(rules.may_merge(&all[..2]), Ok(()));
-    assert!(rules.may_merge(&all).is_err());
     assert_eq!(
-        rules.may_join(&[consul.now(State::Dead).candidate()]),
+        (&*error, rules.merge_blockers(&all)),
+        (expected, vec![1, 2])
+    );
+    // A new server of this cluster may reach the WAN pool before the LAN pool.
+    assert_eq!(rules.check_merge(&all[..2]), Ok(()));
+    assert!(rules.check_merge(&all).is_err());
+    assert_eq!(
+        rules.check_join(&[consul.with_state(SwimState::Dead).candidate()]),
         Ok(())
     );
 }

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use crate::wire::Message;
 
 /// Capacity of each stack.
-const DEPTH_MAX: usize = 1_024;
+const MAX_DEPTH: usize = 1_024;
 
 /// Maximum capacity in bytes of a buffer that is reused. Larger ones are freed.
-const KEPT_OCTETS: usize = 2_048;
+const MAX_SPARE_BYTES: usize = 2_048;
 
 /// The stacks of deferred messages.
 #[derive(Debug, Default)]
@@ -26,12 +26,12 @@ pub(super) struct Backlog {
 #[derive(Debug)]
 struct QueuedMessage {
     from: SocketAddr,
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 impl Backlog {
     /// Whether `message` can be deferred because its sender is not timing a response.
-    pub(super) fn takes(message: &Message<'_>) -> bool {
+    pub(super) fn can_defer(message: &Message<'_>) -> bool {
         match message {
             Message::Ping(_)
             | Message::IndirectPing(_)
@@ -47,28 +47,28 @@ impl Backlog {
             Message::Alive(_) => &mut self.alive,
             _ => &mut self.others,
         };
-        if stack.len() >= DEPTH_MAX {
+        if stack.len() >= MAX_DEPTH {
             return false;
         }
-        let mut octets = self.spare.pop().unwrap_or_default();
-        message.encode(&mut octets);
-        stack.push(QueuedMessage { from, octets });
+        let mut bytes = self.spare.pop().unwrap_or_default();
+        message.encode(&mut bytes);
+        stack.push(QueuedMessage { from, bytes });
         true
     }
 
     /// Passes the next message to `handle`. Returns `false` if there is none.
     pub(super) fn pop(&mut self, handle: impl FnOnce(SocketAddr, Message<'_>)) -> bool {
-        let Some(QueuedMessage { from, mut octets }) =
+        let Some(QueuedMessage { from, mut bytes }) =
             self.alive.pop().or_else(|| self.others.pop())
         else {
             return false;
         };
-        if let Ok(message) = Message::decode(&octets) {
+        if let Ok(message) = Message::decode(&bytes) {
             handle(from, message);
         }
-        if octets.capacity() <= KEPT_OCTETS {
-            octets.clear();
-            self.spare.push(octets);
+        if bytes.capacity() <= MAX_SPARE_BYTES {
+            bytes.clear();
+            self.spare.push(bytes);
         }
         true
     }
@@ -106,7 +106,7 @@ mod tests {
         })
     }
 
-    fn popped(backlog: &mut Backlog) -> Vec<(char, u32)> {
+    fn drain(backlog: &mut Backlog) -> Vec<(char, u32)> {
         let mut popped = Vec::new();
         while backlog.pop(|_, message| {
             popped.push(match message {
@@ -119,27 +119,27 @@ mod tests {
     }
 
     #[test]
-    fn the_living_go_first_and_the_newest_before_older_ones() {
+    fn pops_alive_messages_first_and_newest_first() {
         let mut backlog = Backlog::default();
         for number in 1..=2 {
             assert!(backlog.push(from(), &suspect(number)));
             assert!(backlog.push(from(), &alive(number)));
         }
         let order = [('a', 2), ('a', 1), ('s', 2), ('s', 1)];
-        assert_eq!(popped(&mut backlog), order);
+        assert_eq!(drain(&mut backlog), order);
         assert_eq!(backlog.len(), 0);
     }
 
     #[test]
-    fn a_full_stack_drops_what_comes_and_the_other_still_takes() {
+    fn full_stack_drops_without_affecting_the_other() {
         let mut backlog = Backlog::default();
-        for _ in 0..DEPTH_MAX {
+        for _ in 0..MAX_DEPTH {
             assert!(backlog.push(from(), &suspect(1)));
         }
         assert!(!backlog.push(from(), &suspect(2)));
         assert!(backlog.push(from(), &alive(3)));
-        let taken = popped(&mut backlog);
-        assert_eq!(taken.len(), DEPTH_MAX + 1);
-        assert!(!taken.contains(&('s', 2)));
+        let messages = drain(&mut backlog);
+        assert_eq!(messages.len(), MAX_DEPTH + 1);
+        assert!(!messages.contains(&('s', 2)));
     }
 }

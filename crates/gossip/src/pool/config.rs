@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use herald_types::Network;
 
 use crate::keyring::Keyring;
-use crate::serf::{self, Own};
+use crate::serf::{self, LocalNode};
 use crate::{swim, wire};
 
 /// Identifies the LAN or WAN pool. Also the value of the `pool` metric label.
@@ -28,20 +28,20 @@ impl Scope {
 
 /// The configuration of one pool.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct GossipPoolConfig {
     /// LAN or WAN.
     pub scope: Scope,
     /// The UDP and TCP address to listen on. Port 0 picks a free port.
     pub bind: SocketAddr,
     /// This node's name, advertised address and tags. Port 0 stands for the bound port.
-    pub own: Own,
+    pub own: LocalNode,
     /// SWIM timing and limits. The pool subtracts the codec's overhead from the maximum packet
     /// size.
-    pub swim: swim::Config,
+    pub swim: swim::SwimConfig,
     /// Serf timing and limits.
-    pub serf: serf::Config,
+    pub serf: serf::SerfConfig,
     /// Framing and encryption settings for packets and streams.
-    pub wire: wire::Settings,
+    pub wire: wire::WireSettings,
     /// The keys; `None` for no encryption.
     pub keyring: Option<Keyring>,
     /// The file that keyring changes are persisted to, if any.
@@ -51,9 +51,9 @@ pub struct Config {
     /// Whether to rejoin the persisted members even if this node had left (`rejoin_after_leave`).
     pub rejoin_after_leave: bool,
     /// The networks that members may be in; empty allows all (`serf_lan_allowed_cidrs`).
-    pub allowed: Vec<Network>,
+    pub allowed_networks: Vec<Network>,
     /// Maximum concurrent inbound streams, normally 128. One address may use 8.
-    pub streams_max: usize,
+    pub max_streams: usize,
 }
 
 /// Whether `ip` is in one of the `allowed` networks. An empty list allows every address.

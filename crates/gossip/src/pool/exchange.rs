@@ -6,33 +6,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::config::is_allowed;
-use super::outgoing::{JoinFailure, ping, round};
-use super::presence::{absent, candidates, tags_of};
+use super::liveness::{candidates, decode_tags, unresponsive_blockers};
+use super::outgoing::{JoinFailure, dial_and_exchange, ping};
 use super::shared::{Command, RemoteState, Shared};
-use crate::actions::Request;
+use crate::actions::StreamRequest;
 use crate::serf::Input;
 use crate::wire::{PushPull, StreamMessage};
 
 /// Maximum number of characters kept from a peer's error message.
-const REMOTE_ERROR_LETTERS_MAX: usize = 256;
+const MAX_REMOTE_ERROR_CHARS: usize = 256;
 
 /// Fetches the state of the pool that `to` belongs to, without revealing this node, and checks
 /// whether admission allows joining it.
 ///
 /// # Errors
 /// The peer is unreachable, or the pool may not be joined.
-pub(super) async fn look(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
-    let content = state(shared, false, false).await?;
-    let answer = round(shared, to, &content).await?;
-    let mut remote = push_pull_of(to, &answer).map_err(JoinFailure::Join)?;
-    let absent = absent(shared, &remote.nodes).await;
-    remote.set_dead(&absent);
-    let tags = tags_of(&remote.nodes);
+pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
+    let content = local_state(shared, false, false).await?;
+    let response = dial_and_exchange(shared, to, &content).await?;
+    let mut remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+    let unresponsive = unresponsive_blockers(shared, &remote.nodes).await;
+    remote.mark_dead(&unresponsive);
+    let tags = decode_tags(&remote.nodes);
     let candidates = candidates(&remote.nodes, &tags, shared.address.port());
     shared
         .admission
-        .may_join(&candidates)
-        .map_err(|refusal| JoinFailure::Join(refusal.0))
+        .check_join(&candidates)
+        .map_err(|error| JoinFailure::Join(error.0))
 }
 
 /// Exchanges state with `to` and merges what it sends.
@@ -45,75 +45,77 @@ pub(super) async fn push_pull(
     join: bool,
     ignore_old: bool,
 ) -> Result<(), JoinFailure> {
-    let content = state(shared, join, true).await?;
-    let answer = round(shared, to, &content).await?;
-    let remote = push_pull_of(to, &answer).map_err(JoinFailure::Join)?;
-    let absent = if join {
-        absent(shared, &remote.nodes).await
+    let content = local_state(shared, join, true).await?;
+    let response = dial_and_exchange(shared, to, &content).await?;
+    let remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+    let unresponsive = if join {
+        unresponsive_blockers(shared, &remote.nodes).await
     } else {
         Vec::new()
     };
-    let theirs = RemoteState {
+    let remote_state = RemoteState {
         from: to,
-        content: answer,
-        absent,
+        content: response,
+        unresponsive,
         ignore_old,
     };
-    let merged = shared.ask(|reply| Command::Merge(theirs, reply)).await;
+    let merged = shared
+        .call(|reply| Command::Merge(remote_state, reply))
+        .await;
     merged.ok_or_else(stopped)?.map_err(JoinFailure::Join)
 }
 
 /// Spawns a task for a stream that the protocol requested. Drops the request if too many streams
 /// are open.
-pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
-    let (Request::Ping { to, .. } | Request::Exchange { to, .. }) = request;
-    if !is_allowed(&shared.allowed, to.ip()) {
+pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
+    let (StreamRequest::Ping { to, .. } | StreamRequest::PushPull { to, .. }) = request;
+    if !is_allowed(&shared.allowed_networks, to.ip()) {
         return;
     }
-    let Ok(place) = Arc::clone(&shared.outgoing).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&shared.outbound_permits).try_acquire_owned() else {
         tracing::debug!("not opening a stream to {to}: too many are open");
         return;
     };
-    let of_task = Arc::clone(shared);
+    let task_shared = Arc::clone(shared);
     shared.spawn(async move {
         match request {
-            Request::Ping {
+            StreamRequest::Ping {
                 to,
                 node,
                 sequence,
                 deadline,
             } => {
-                let limit = deadline.saturating_sub(of_task.now());
-                if let Some(input) = ping(&of_task, to, &node, sequence, limit).await {
-                    of_task.feed(Input::Swim(input)).await;
+                let limit = deadline.saturating_sub(task_shared.now());
+                if let Some(input) = ping(&task_shared, to, &node, sequence, limit).await {
+                    task_shared.feed(Input::Swim(input)).await;
                 }
             }
-            Request::Exchange { to, join } => {
-                if let Err(error) = push_pull(&of_task, to, join, false).await {
+            StreamRequest::PushPull { to, join } => {
+                if let Err(error) = push_pull(&task_shared, to, join, false).await {
                     tracing::debug!("push/pull with {to} failed: {error}");
                 }
             }
         }
-        drop(place);
+        drop(permit);
     });
 }
 
-async fn state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, JoinFailure> {
-    let command = |reply| Command::State { join, offer, reply };
-    shared.ask(command).await.ok_or_else(stopped)
+async fn local_state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, JoinFailure> {
+    let command = |reply| Command::LocalState { join, offer, reply };
+    shared.call(command).await.ok_or_else(stopped)
 }
 
 fn stopped() -> JoinFailure {
     JoinFailure::Join("the agent is stopping".to_owned())
 }
 
-fn push_pull_of(to: SocketAddr, answer: &[u8]) -> Result<PushPull<'_>, String> {
-    match StreamMessage::decode(answer) {
+fn decode_push_pull(to: SocketAddr, response: &[u8]) -> Result<PushPull<'_>, String> {
+    match StreamMessage::decode(response) {
         Ok(StreamMessage::PushPull(remote)) => Ok(remote),
         Ok(StreamMessage::Error(error)) => {
             // The text comes from the peer and ends up in logs, so bound and escape it.
-            let shown: String = error.chars().take(REMOTE_ERROR_LETTERS_MAX).collect();
-            Err(format!("remote error: {}", shown.escape_debug()))
+            let truncated: String = error.chars().take(MAX_REMOTE_ERROR_CHARS).collect();
+            Err(format!("remote error: {}", truncated.escape_debug()))
         }
         Ok(_) => Err(format!("{to} sent an unexpected message type")),
         Err(malformed) => Err(format!("{to} sent a malformed message: {malformed}")),

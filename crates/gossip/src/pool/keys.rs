@@ -7,9 +7,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use tokio::sync::mpsc;
 
-use super::shared::{QueryAnswers, Shared};
+use super::shared::{QueryResponses, Shared};
 use crate::keyring::{Key, Keyring, KeyringError};
-use crate::serf::{Input, KeyAnswer, KeyOperation, QueryId};
+use crate::serf::{Input, KeyOperation, KeyResponse, QueryId};
 
 /// The response when encryption is disabled. Peers send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
@@ -21,7 +21,7 @@ const EMPTY_KEYRING: &str = "Keyring is empty (encryption not enabled)";
 pub(super) const BUSY: &str = "too many key operations at a time";
 
 /// Maximum number of queued operations on the local keyring.
-pub(super) const WAITING_MAX: usize = 16;
+pub(super) const MAX_QUEUED_OPERATIONS: usize = 16;
 
 /// The responses of all members to a keyring query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,23 +29,23 @@ pub struct KeyReport {
     /// Number of members queried: all that are alive.
     pub members: usize,
     /// The responses, sorted by member name.
-    pub answers: Vec<(String, KeyAnswer)>,
+    pub responses: Vec<(String, KeyResponse)>,
 }
 
 /// Decodes the responses to a keyring query. A malformed one is reported as a failure.
-pub(super) fn report(asked: QueryAnswers) -> KeyReport {
-    let answers = asked.answers.into_iter();
-    let mut answers: Vec<_> = answers
+pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
+    let responses = collected.responses.into_iter();
+    let mut responses: Vec<_> = responses
         .map(|(from, payload)| {
-            let answer = KeyAnswer::decode(&payload);
-            let answer = answer.unwrap_or_else(|error| failed(error.to_string()));
-            (from.to_string(), answer)
+            let response = KeyResponse::decode(&payload);
+            let response = response.unwrap_or_else(|error| failure_response(error.to_string()));
+            (from.to_string(), response)
         })
         .collect();
-    answers.sort_by(|(one, _), (other, _)| one.cmp(other));
+    responses.sort_by(|(one, _), (other, _)| one.cmp(other));
     KeyReport {
-        members: asked.members,
-        answers,
+        members: collected.members,
+        responses,
     }
 }
 
@@ -54,28 +54,30 @@ pub(super) type Operation = (QueryId, KeyOperation);
 
 /// Applies operations one at a time, so that each sees the result of the previous one. The keyring
 /// file is written before a change takes effect or is acknowledged.
-pub(super) async fn work(
+pub(super) async fn run_worker(
     shared: Arc<Shared>,
     file: Option<PathBuf>,
-    mut waiting: mpsc::Receiver<Operation>,
+    mut queue: mpsc::Receiver<Operation>,
 ) {
-    while let Some((query, operation)) = waiting.recv().await {
+    while let Some((query, operation)) = queue.recv().await {
         let pool = shared.scope.as_str();
-        let answer = perform(&shared.keyring, file.as_ref(), &operation).await;
-        if !answer.done {
-            let message = &answer.message;
+        let response = perform(&shared.keyring, file.as_ref(), &operation).await;
+        if !response.success {
+            let message = &response.message;
             tracing::warn!(
                 pool,
                 "a keyring operation requested by a member failed: {message}"
             );
         } else if operation != KeyOperation::List {
-            tracing::info!(pool, "{}", told(&operation));
+            tracing::info!(pool, "{}", success_message(&operation));
         }
-        shared.feed(Input::AnswerKeys { query, answer }).await;
+        shared
+            .feed(Input::RespondToKeyQuery { query, response })
+            .await;
     }
 }
 
-fn told(operation: &KeyOperation) -> &'static str {
+fn success_message(operation: &KeyOperation) -> &'static str {
     match operation {
         KeyOperation::Install(_) => "a gossip key was installed",
         KeyOperation::Use(_) => "the primary gossip key was changed",
@@ -88,60 +90,60 @@ async fn perform(
     keyring: &ArcSwapOption<Keyring>,
     file: Option<&PathBuf>,
     operation: &KeyOperation,
-) -> KeyAnswer {
+) -> KeyResponse {
     let Some(current) = keyring.load_full() else {
-        return failed(match operation {
+        return failure_response(match operation {
             KeyOperation::List => EMPTY_KEYRING,
             _ => NO_KEYRING,
         });
     };
     let next = match operation {
-        KeyOperation::List => return listed(&current),
-        KeyOperation::Install(octets) => with_key(octets, |key| current.install(key)),
-        KeyOperation::Use(octets) => with_key(octets, |key| current.use_key(&key)),
-        KeyOperation::Remove(octets) => with_key(octets, |key| current.remove(&key)),
+        KeyOperation::List => return list_response(&current),
+        KeyOperation::Install(bytes) => with_key(bytes, |key| current.install(key)),
+        KeyOperation::Use(bytes) => with_key(bytes, |key| current.use_key(&key)),
+        KeyOperation::Remove(bytes) => with_key(bytes, |key| current.remove(&key)),
     };
     let next = match next {
         Ok(next) => Arc::new(next),
-        Err(message) => return failed(message),
+        Err(message) => return failure_response(message),
     };
     if let Some(file) = file.cloned() {
-        let to_keep = Arc::clone(&next);
-        let saved = tokio::task::spawn_blocking(move || to_keep.save(&file)).await;
+        let to_save = Arc::clone(&next);
+        let saved = tokio::task::spawn_blocking(move || to_save.save(&file)).await;
         let saved = saved.map_err(|_| "the agent is stopping".to_owned());
         if let Err(message) = saved.and_then(|saved| saved.map_err(|error| error.to_string())) {
-            return failed(format!("cannot write the keyring file: {message}"));
+            return failure_response(format!("cannot write the keyring file: {message}"));
         }
     }
     keyring.store(Some(next));
-    KeyAnswer {
-        done: true,
-        ..KeyAnswer::default()
+    KeyResponse {
+        success: true,
+        ..KeyResponse::default()
     }
 }
 
 fn with_key(
-    octets: &[u8],
+    bytes: &[u8],
     change: impl FnOnce(Key) -> Result<Keyring, KeyringError>,
 ) -> Result<Keyring, String> {
-    let key = Key::new(octets).map_err(|error| error.to_string())?;
+    let key = Key::new(bytes).map_err(|error| error.to_string())?;
     change(key).map_err(|error| error.to_string())
 }
 
-fn listed(keyring: &Keyring) -> KeyAnswer {
+fn list_response(keyring: &Keyring) -> KeyResponse {
     let keys = keyring.keys().iter();
-    KeyAnswer {
-        done: true,
+    KeyResponse {
+        success: true,
         message: String::new(),
         keys: keys.map(Key::to_base64).collect(),
         primary: keyring.primary().to_base64(),
     }
 }
 
-pub(super) fn failed(message: impl Into<String>) -> KeyAnswer {
-    KeyAnswer {
+pub(super) fn failure_response(message: impl Into<String>) -> KeyResponse {
+    KeyResponse {
         message: message.into(),
-        ..KeyAnswer::default()
+        ..KeyResponse::default()
     }
 }
 
@@ -151,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    fn ring(first: u8) -> ArcSwapOption<Keyring> {
+    fn keyring_with(first: u8) -> ArcSwapOption<Keyring> {
         ArcSwapOption::from_pointee(Keyring::new(Key::new(&[first; 16]).unwrap()))
     }
 
@@ -161,16 +163,16 @@ mod tests {
     ) -> Vec<String> {
         let mut messages = Vec::new();
         for operation in operations {
-            let answer = perform(keyring, None, &operation).await;
-            assert_eq!(answer.done, answer.message.is_empty());
-            messages.push(answer.message);
+            let response = perform(keyring, None, &operation).await;
+            assert_eq!(response.success, response.message.is_empty());
+            messages.push(response.message);
         }
         messages
     }
 
     #[tokio::test]
     async fn keys_are_rotated_by_install_use_remove() {
-        let keyring = ring(1);
+        let keyring = keyring_with(1);
         let (one, two) = (vec![1; 16], vec![2; 32]);
         let operations = vec![
             KeyOperation::Install(two.clone()),
@@ -184,8 +186,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_done_changes_nothing() {
-        let keyring = ring(1);
+    async fn invalid_operations_leave_keyring_unchanged() {
+        let keyring = keyring_with(1);
         let before = keyring.load_full();
         let operations = vec![
             KeyOperation::Install(vec![1; 15]),
@@ -214,15 +216,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_cannot_be_written_changes_nothing() {
-        let keyring = ring(1);
+    async fn failed_save_leaves_keyring_unchanged() {
+        let keyring = keyring_with(1);
         let before = keyring.load_full();
         let file = PathBuf::from("/proc/no-such-directory/local.keyring");
         let operation = KeyOperation::Install(vec![2; 16]);
-        let answer = perform(&keyring, Some(&file), &operation).await;
-        assert!(!answer.done);
+        let response = perform(&keyring, Some(&file), &operation).await;
+        assert!(!response.success);
         assert!(
-            answer
+            response
                 .message
                 .starts_with("cannot write the keyring file: ")
         );

@@ -2,7 +2,7 @@
 //! use.
 //!
 //! [`Pool`] is the handle. It sends commands to the bounded queue of the `driver` task and reads
-//! what that task publishes. Streams run in their own tasks (`serve` for inbound, `exchange` for
+//! what that task publishes. Streams run in their own tasks (`inbound` for inbound, `exchange` for
 //! outbound), which get the local state from the driver and pass it the remote state.
 //!
 //! **Invariant**: only the driver changes the protocol state. Other tasks read it briefly
@@ -10,18 +10,18 @@
 //!
 //! **Invariant**: once a leave has propagated or the agent stops, the pool no longer responds.
 
+mod allowlist;
 mod backlog;
 mod config;
-mod counts;
 mod driver;
 mod exchange;
-mod gate;
+mod inbound;
 mod join;
 mod keys;
-mod limit;
+mod liveness;
+mod log_limit;
+mod metrics;
 mod outgoing;
-mod presence;
-mod serve;
 mod shared;
 
 use std::net::SocketAddr;
@@ -31,16 +31,16 @@ use std::time::Duration;
 use tokio::sync::oneshot::Sender;
 use tokio::sync::{broadcast, watch};
 
-pub use config::{Config, Scope};
-pub use join::{JoinOutcome, RetryError, Target, reasons, retry_join};
+pub use config::{GossipPoolConfig, Scope};
+pub use join::{JoinOutcome, JoinTarget, RetryError, format_join_failures, retry_join};
 pub use keys::KeyReport;
 pub use outgoing::JoinFailure;
 
 use super::admission::Admission;
 use super::coordinate::Coordinate;
 use super::serf::{self, Input, KeyOperation, LamportTime, Outcome, Query, Tags, UserEvent};
-use super::snapshot::Store;
-use super::swim::{self, Verdict, WitnessInput};
+use super::snapshot::SnapshotFile;
+use super::swim::{self, FastProbeInput, Reachability};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_types::Member;
@@ -96,13 +96,13 @@ impl Pool {
     /// # Errors
     /// [`StartError`].
     pub fn start(
-        config: Config,
+        config: GossipPoolConfig,
         admission: Arc<dyn Admission>,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
         let store = config.snapshot.as_ref().map(|path| {
-            Store::open(path, config.rejoin_after_leave).map_err(|source| StartError::File {
+            SnapshotFile::open(path, config.rejoin_after_leave).map_err(|source| StartError::File {
                 path: path.display().to_string(),
                 source,
             })
@@ -140,14 +140,14 @@ impl Pool {
     }
 
     /// Subscribes to user events. A slow receiver loses the oldest.
-    pub fn events(&self) -> broadcast::Receiver<UserEvent> {
+    pub fn subscribe_events(&self) -> broadcast::Receiver<UserEvent> {
         self.shared.events.subscribe()
     }
 
     /// Joins the agents at `targets`, resolving names and trying every address. Each join first
     /// inspects the remote pool and proceeds only if admission allows it. Each of the two steps
     /// takes at most the stream timeout.
-    pub async fn join(&self, targets: &[Target], ignore_old: bool) -> JoinOutcome {
+    pub async fn join(&self, targets: &[JoinTarget], ignore_old: bool) -> JoinOutcome {
         join::join(&self.shared, targets, ignore_old).await
     }
 
@@ -156,7 +156,7 @@ impl Pool {
     /// # Errors
     /// The agent is already stopping.
     pub async fn leave(&self) -> Result<(), PoolError> {
-        self.ask(Command::Leave).await
+        self.call(Command::Leave).await
     }
 
     /// Marks a failed member as left. With `prune`, also removes it immediately.
@@ -165,28 +165,28 @@ impl Pool {
     /// No member has that name.
     pub async fn force_leave(&self, node: &str, prune: bool) -> Result<(), PoolError> {
         let node = node.to_owned();
-        let forced = self.apply(Input::ForceLeave { node, prune });
-        forced.await.map(drop)
+        let result = self.apply(Input::ForceLeave { node, prune });
+        result.await.map(drop)
     }
 
     /// Broadcasts a user event to all members and returns its Lamport time.
     ///
     /// # Errors
     /// The event is too large.
-    pub async fn fire(
+    pub async fn fire_event(
         &self,
         name: &str,
         payload: &[u8],
         coalesce: bool,
     ) -> Result<LamportTime, PoolError> {
-        let input = Input::Fire {
+        let input = Input::FireEvent {
             name: name.to_owned(),
             payload: payload.to_owned(),
             coalesce,
         };
         Ok(match self.apply(input).await? {
-            Outcome::Fired(time) => time,
-            Outcome::Done | Outcome::Asked(_) => 0,
+            Outcome::EventFired(time) => time,
+            Outcome::Done | Outcome::QuerySent(_) => 0,
         })
     }
 
@@ -194,14 +194,14 @@ impl Pool {
     ///
     /// # Errors
     /// The agent is stopping.
-    pub async fn keys(
+    pub async fn keyring_operation(
         &self,
         operation: KeyOperation,
         relay_factor: u8,
     ) -> Result<KeyReport, PoolError> {
-        let query = Query::keys(&operation, relay_factor);
-        let asked = self.ask(|reply| Command::Query(query, reply)).await?;
-        Ok(keys::report(asked?))
+        let query = Query::for_key_operation(&operation, relay_factor);
+        let responses = self.call(|reply| Command::Query(query, reply)).await?;
+        Ok(keys::build_report(responses?))
     }
 
     /// Replaces this node's tags.
@@ -234,53 +234,53 @@ impl Pool {
 
     /// Whether no member has been heard from for so long that this agent must be partitioned or
     /// alone.
-    pub fn is_silent(&self) -> bool {
-        self.shared.protocol().swim().is_silent(self.shared.now())
+    pub fn is_isolated(&self) -> bool {
+        self.shared.protocol().swim().is_isolated(self.shared.now())
     }
 
     /// Whether `member` acks a TCP ping within a second, regardless of its status.
-    pub async fn answers(&self, member: &Member) -> bool {
+    pub async fn responds_to_ping(&self, member: &Member) -> bool {
         let address = SocketAddr::new(member.address, member.port);
-        presence::answers(&self.shared, &member.name, address).await
+        liveness::responds_to_ping(&self.shared, &member.name, address).await
     }
 
     /// Subscribes to this server's fast probe results. A slow receiver loses the oldest.
-    pub fn verdicts(&self) -> broadcast::Receiver<Verdict> {
-        self.shared.verdicts.subscribe()
+    pub fn subscribe_reachability(&self) -> broadcast::Receiver<Reachability> {
+        self.shared.reachability.subscribe()
     }
 
     /// Sends an input to this server's fast prober. Does nothing once the agent is stopping.
-    pub async fn witness(&self, input: WitnessInput) {
-        let input = swim::Input::Witness(input);
+    pub async fn fast_probe(&self, input: FastProbeInput) {
+        let input = swim::Input::FastProbe(input);
         self.shared.feed(Input::Swim(input)).await;
     }
 
     /// Whether an agent at `ip` was denied `name` because its current holder still responds.
-    pub fn refuses(&self, name: &str, ip: std::net::IpAddr) -> bool {
-        self.shared.protocol().swim().refuses(name, ip)
+    pub fn rejected_name_claim(&self, name: &str, ip: std::net::IpAddr) -> bool {
+        self.shared.protocol().swim().rejected_name_claim(name, ip)
     }
 
     /// Whether packets are encrypted.
-    pub fn encrypted(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         self.shared.keyring.load().is_some()
     }
 
     /// Returns the named statistics that `info` shows.
-    pub fn figures(&self) -> Vec<(String, String)> {
-        let figures = self.shared.protocol().figures();
-        let figures = figures.into_iter();
-        let mut figures: Vec<_> = figures
+    pub fn stats(&self) -> Vec<(String, String)> {
+        let stats = self.shared.protocol().stats();
+        let stats = stats.into_iter();
+        let mut stats: Vec<_> = stats
             .map(|(name, value)| (name.to_owned(), value.to_string()))
             .collect();
-        figures.push(("encrypted".to_owned(), self.encrypted().to_string()));
-        figures
+        stats.push(("encrypted".to_owned(), self.is_encrypted().to_string()));
+        stats
     }
 
     async fn apply(&self, input: Input<'static>) -> Result<Outcome, PoolError> {
-        Ok(self.ask(|reply| Command::Apply(input, reply)).await??)
+        Ok(self.call(|reply| Command::Apply(input, reply)).await??)
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, PoolError> {
-        self.shared.ask(command).await.ok_or(PoolError::Stopped)
+    async fn call<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, PoolError> {
+        self.shared.call(command).await.ok_or(PoolError::Stopped)
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::shared::Shared;
 use crate::swim::Input;
-use crate::transport::{Content, StreamError, dial};
+use crate::transport::{StreamContent, StreamError, dial};
 use crate::wire::{Ping, StreamMessage};
 
 /// Why a target could not be joined. The messages are meant for operators.
@@ -48,8 +48,10 @@ pub(super) async fn ping(
             }
             dialled => dialled.ok()?,
         };
-        let answer = talk(shared, stream, to, &ping.to_octets()).await.ok()?;
-        let StreamMessage::Ack(ack) = StreamMessage::decode(&answer).ok()? else {
+        let response = send_and_receive(shared, stream, to, &ping.to_bytes())
+            .await
+            .ok()?;
+        let StreamMessage::Ack(ack) = StreamMessage::decode(&response).ok()? else {
             return None;
         };
         (ack.sequence == sequence).then_some(Input::StreamAck { sequence })
@@ -58,29 +60,29 @@ pub(super) async fn ping(
 }
 
 /// Connects to `to`, sends `content` and reads the response, all within the stream timeout.
-pub(super) async fn round(
+pub(super) async fn dial_and_exchange(
     shared: &Shared,
     to: SocketAddr,
     content: &[u8],
-) -> Result<Content, JoinFailure> {
-    let limit = shared.stream_deadline;
+) -> Result<StreamContent, JoinFailure> {
+    let limit = shared.stream_timeout;
     let exchanged = timeout(limit, async {
         let stream = dial(to, limit).await;
         let stream = stream.map_err(|error| JoinFailure::Join(error.to_string()))?;
-        talk(shared, stream, to, content).await
+        send_and_receive(shared, stream, to, content).await
     });
-    let answered = exchanged.await;
-    answered.unwrap_or_else(|_| Err(JoinFailure::Join(format!("stream with {to}: i/o timeout"))))
+    let result = exchanged.await;
+    result.unwrap_or_else(|_| Err(JoinFailure::Join(format!("stream with {to}: i/o timeout"))))
 }
 
 /// Sends `content` on an open stream and reads the response.
-async fn talk(
+async fn send_and_receive(
     shared: &Shared,
     mut stream: TcpStream,
     to: SocketAddr,
     content: &[u8],
-) -> Result<Content, JoinFailure> {
-    let failed = |error: StreamError| {
+) -> Result<StreamContent, JoinFailure> {
+    let to_failure = |error: StreamError| {
         let reason = format!("stream with {to}: {error}");
         match error {
             StreamError::Io(_) => JoinFailure::Closed(reason),
@@ -88,6 +90,6 @@ async fn talk(
         }
     };
     let written = shared.streams.write(&mut stream, content).await;
-    written.map_err(|error| failed(error.into()))?;
-    shared.streams.read(&mut stream).await.map_err(failed)
+    written.map_err(|error| to_failure(error.into()))?;
+    shared.streams.read(&mut stream).await.map_err(to_failure)
 }

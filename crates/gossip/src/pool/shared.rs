@@ -15,13 +15,13 @@ use herald_base::task::Tasks;
 use herald_types::{Member, Network};
 
 use super::config::Scope;
-use super::counts::Counts;
+use super::metrics::GossipMetrics;
 use crate::actions::Time;
 use crate::admission::Admission;
 use crate::keyring::Keyring;
 use crate::serf::{Input, Outcome, Query, Serf, SerfError, UserEvent};
-use crate::swim::{Name, Verdict};
-use crate::transport::{Content, Streams};
+use crate::swim::{Name, Reachability};
+use crate::transport::{StreamCodec, StreamContent};
 use crate::wire::{PushPull, StreamMessage};
 
 /// A command for the driver. A reply `Sender` dropped without a value means that the pool has
@@ -32,7 +32,7 @@ pub(super) enum Command {
     /// Feed an input to the protocol, and reply with its outcome.
     Apply(Input<'static>, Sender<Result<Outcome, SerfError>>),
     /// Encode this node's side of a push/pull.
-    State {
+    LocalState {
         /// Whether it is for a join.
         join: bool,
         /// Whether to include this node's state. False for a pre-join inspection.
@@ -44,21 +44,21 @@ pub(super) enum Command {
     /// rejecting it.
     Merge(RemoteState, Sender<Result<(), String>>),
     /// Reply with the response to a peer's push/pull, then merge the peer's state.
-    Answer(RemoteState, Sender<Vec<u8>>),
+    Respond(RemoteState, Sender<Vec<u8>>),
     /// Handle a serf message that arrived over a stream from this address.
-    User(SocketAddr, Content),
+    User(SocketAddr, StreamContent),
     /// As [`super::Pool::leave`].
     Leave(Sender<()>),
     /// Query all members, and reply once no more responses can arrive.
-    Query(Query, Sender<Result<QueryAnswers, SerfError>>),
+    Query(Query, Sender<Result<QueryResponses, SerfError>>),
 }
 
 /// A peer's side of a push/pull, still encoded.
 pub(super) struct RemoteState {
     pub(super) from: SocketAddr,
-    pub(super) content: Content,
+    pub(super) content: StreamContent,
     /// Nodes that the peer lists as alive but that do not respond.
-    pub(super) absent: Vec<String>,
+    pub(super) unresponsive: Vec<String>,
     /// Whether to skip user events from before the join.
     pub(super) ignore_old: bool,
 }
@@ -70,13 +70,13 @@ impl RemoteState {
         let StreamMessage::PushPull(mut remote) = message else {
             return Err(format!("{} sent an unexpected message type", self.from));
         };
-        remote.set_dead(&self.absent);
+        remote.mark_dead(&self.unresponsive);
         Ok(remote)
     }
 
     /// Builds the input that merges `remote`, the result of [`RemoteState::decode`].
-    pub(super) fn input<'a>(&self, remote: PushPull<'a>) -> Input<'a> {
-        Input::Exchanged {
+    pub(super) fn merge_input<'a>(&self, remote: PushPull<'a>) -> Input<'a> {
+        Input::PushPull {
             from: self.from,
             remote,
             ignore_old: self.ignore_old,
@@ -86,11 +86,11 @@ impl RemoteState {
 
 /// The responses to a query sent by this node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct QueryAnswers {
+pub(super) struct QueryResponses {
     /// Number of members queried.
     pub(super) members: usize,
     /// The sender and payload of each response.
-    pub(super) answers: Vec<(Name, Vec<u8>)>,
+    pub(super) responses: Vec<(Name, Vec<u8>)>,
 }
 
 /// State that the tasks of a pool share.
@@ -103,21 +103,21 @@ pub(super) struct Shared {
     /// Name of this node.
     pub(super) name: Name,
     pub(super) admission: Arc<dyn Admission>,
-    pub(super) allowed: Vec<Network>,
+    pub(super) allowed_networks: Vec<Network>,
     /// Timeout for all I/O on one stream.
-    pub(super) stream_deadline: Duration,
+    pub(super) stream_timeout: Duration,
     /// The last published member list.
     pub(super) members: ArcSwap<Arc<[Member]>>,
     pub(super) changed: watch::Sender<u64>,
     pub(super) events: broadcast::Sender<UserEvent>,
-    pub(super) verdicts: broadcast::Sender<Verdict>,
-    pub(super) streams: Streams,
+    pub(super) reachability: broadcast::Sender<Reachability>,
+    pub(super) streams: StreamCodec,
     pub(super) keyring: Arc<ArcSwapOption<Keyring>>,
     /// Limits concurrent calls of `join`. Further calls wait.
-    pub(super) joins: Semaphore,
+    pub(super) join_permits: Semaphore,
     /// Limits the streams that the protocol opens. Further requests are dropped.
-    pub(super) outgoing: Arc<Semaphore>,
-    pub(super) counts: Counts,
+    pub(super) outbound_permits: Arc<Semaphore>,
+    pub(super) metrics: GossipMetrics,
     /// Cancelled when the pool must stop responding.
     pub(super) closing: CancellationToken,
     pub(super) tasks: Tasks,
@@ -145,10 +145,10 @@ impl Shared {
 
     /// Sends a command to the driver and waits for the reply. Returns `None` if the pool stops
     /// first.
-    pub(super) async fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+    pub(super) async fn call<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Option<T> {
+        let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
-        answer.await.ok()
+        response.await.ok()
     }
 
     /// Spawns a task that runs `future` until it completes or the pool closes.

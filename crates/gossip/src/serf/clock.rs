@@ -4,17 +4,17 @@ use super::LamportTime;
 
 /// Maximum amount by which a received time may be ahead. No node misses that many messages, and
 /// accepting a larger jump would only exhaust the clock.
-const AHEAD_MAX: u64 = 1 << 32;
+const MAX_AHEAD: u64 = 1 << 32;
 
 /// Maximum time that a joining node adopts from the pool. The members already have that time,
 /// however it arose, and a node left behind could neither hear them nor be heard.
-const JOIN_MAX: u64 = 1 << 62;
+const MAX_JOIN_TIME: u64 = 1 << 62;
 
 /// A Lamport clock. Starts at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Clock(LamportTime);
+pub(super) struct LamportClock(LamportTime);
 
-impl Clock {
+impl LamportClock {
     pub(super) fn new() -> Self {
         Self(1)
     }
@@ -25,7 +25,7 @@ impl Clock {
     }
 
     /// Returns the current time for a local message and advances the clock.
-    pub(super) fn take(&mut self) -> LamportTime {
+    pub(super) fn increment(&mut self) -> LamportTime {
         let time = self.0;
         self.0 = self.0.saturating_add(1);
         time
@@ -34,7 +34,7 @@ impl Clock {
     /// Advances past a time seen from another node. Returns `false` and changes nothing if it is
     /// implausibly far ahead.
     pub(super) fn witness(&mut self, time: LamportTime) -> bool {
-        if time > self.0.saturating_add(AHEAD_MAX) {
+        if time > self.0.saturating_add(MAX_AHEAD) {
             return false;
         }
         if time >= self.0 {
@@ -45,7 +45,7 @@ impl Clock {
 
     /// Adopts the time of the pool that this node is joining.
     pub(super) fn join(&mut self, time: LamportTime) {
-        if time <= JOIN_MAX {
+        if time <= MAX_JOIN_TIME {
             self.resume(time);
         }
     }
@@ -61,35 +61,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clock_moves_past_what_it_hears_and_never_back() {
-        let mut clock = Clock::new();
-        assert_eq!(clock.take(), 1);
+    fn witness_advances_the_clock_monotonically() {
+        let mut clock = LamportClock::new();
+        assert_eq!(clock.increment(), 1);
         assert!(clock.witness(10));
         assert_eq!(clock.time(), 11);
         assert!(clock.witness(3));
         assert_eq!(clock.time(), 11);
         assert!(clock.witness(11));
-        assert_eq!(clock.take(), 12);
+        assert_eq!(clock.increment(), 12);
     }
 
     #[test]
-    fn time_too_far_ahead_is_not_believed() {
-        let mut clock = Clock::new();
+    fn time_too_far_ahead_is_rejected() {
+        let mut clock = LamportClock::new();
         assert!(!clock.witness(u64::MAX));
-        assert!(!clock.witness(AHEAD_MAX + 2));
+        assert!(!clock.witness(MAX_AHEAD + 2));
         assert_eq!(clock.time(), 1);
-        assert!(clock.witness(AHEAD_MAX + 1));
-        assert_eq!(clock.time(), AHEAD_MAX + 2);
+        assert!(clock.witness(MAX_AHEAD + 1));
+        assert_eq!(clock.time(), MAX_AHEAD + 2);
     }
 
     #[test]
-    fn whoever_joins_takes_the_time_of_the_pool_however_late_it_is() {
-        let mut clock = Clock::new();
-        clock.join(JOIN_MAX + 1);
+    fn join_adopts_the_pool_time_even_if_far_ahead() {
+        let mut clock = LamportClock::new();
+        clock.join(MAX_JOIN_TIME + 1);
         assert_eq!(clock.time(), 1);
-        clock.join(5 * AHEAD_MAX);
-        assert_eq!(clock.time(), 5 * AHEAD_MAX + 1);
+        clock.join(5 * MAX_AHEAD);
+        assert_eq!(clock.time(), 5 * MAX_AHEAD + 1);
         clock.join(7);
-        assert_eq!(clock.time(), 5 * AHEAD_MAX + 1);
+        assert_eq!(clock.time(), 5 * MAX_AHEAD + 1);
     }
 }

@@ -7,11 +7,11 @@ use herald_base::document::keys;
 keys! {
     /// Serf timing and limits. The defaults match Consul's.
     #[derive(Clone, Debug, PartialEq)]
-    pub struct Config {
+    pub struct SerfConfig {
         /// How long a failed member stays in the member list before it is removed.
         reconnect_timeout: Duration = Duration::from_secs(72 * 3_600)
-            => span("reconnect_timeout|reconnect_timeout_wan", RECONNECT_TIMEOUT_MIN..=Duration::MAX)
-                .shown_as("ReconnectTimeout*", time),
+            => duration_within("reconnect_timeout|reconnect_timeout_wan", MIN_RECONNECT_TIMEOUT..=Duration::MAX)
+                .shown_as("ReconnectTimeout*", as_go_duration),
         /// How long a member that has left stays in the member list.
         tombstone_timeout: Duration = Duration::from_secs(24 * 3_600),
         /// Interval between scans for members to remove.
@@ -23,13 +23,13 @@ keys! {
         /// Delay after a leave has been broadcast. Plain serf waits 1 s.
         leave_propagate_delay: Duration = Duration::from_secs(3),
         /// Minimum capacity of each broadcast queue. It grows to twice the number of members.
-        queue_depth_min: usize = 4_096,
+        min_queue_depth: usize = 4_096,
         /// Maximum size in bytes of the name and payload of an event sent by this node.
-        event_octets_max: usize = 512,
+        max_event_bytes: usize = 512,
         /// Maximum size in bytes of a query or response sent by this node.
-        query_octets_max: usize = 1_024,
+        max_query_bytes: usize = 1_024,
     }
 }
 
 /// As in Consul. A shorter timeout would remove members during an overnight partition.
-const RECONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(8 * 3_600);
+const MIN_RECONNECT_TIMEOUT: Duration = Duration::from_secs(8 * 3_600);

@@ -9,10 +9,10 @@ use crate::actions::Time;
 use crate::swim::Name;
 
 /// How long an intent is buffered.
-const KEPT: Duration = Duration::from_secs(5 * 60);
+const INTENT_TTL: Duration = Duration::from_secs(5 * 60);
 /// The buffer's capacity per member.
-const EACH_MEMBER: usize = 4;
-const LEAST: usize = 1_024;
+const CAPACITY_PER_MEMBER: usize = 4;
+const MIN_CAPACITY: usize = 1_024;
 
 /// A node's intent to join or leave. At equal Lamport times, leaving wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,20 +23,22 @@ pub(super) enum Intent {
 
 /// Returns the capacity of a table keyed by peer-supplied names, for a pool of `members`.
 pub(super) fn capacity(members: usize) -> usize {
-    members.saturating_mul(EACH_MEMBER).max(LEAST)
+    members
+        .saturating_mul(CAPACITY_PER_MEMBER)
+        .max(MIN_CAPACITY)
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Intents {
+pub(super) struct IntentBuffer {
     newest: BTreeMap<Name, (LamportTime, Intent, Time)>,
     /// The names in `newest`, ordered by age.
-    ages: BTreeSet<(Time, Name)>,
+    by_age: BTreeSet<(Time, Name)>,
 }
 
-impl Intents {
+impl IntentBuffer {
     /// Buffers an intent and returns whether it is newer than the previous one. Evicts the oldest
     /// entry when full.
-    pub(super) fn keep(
+    pub(super) fn insert(
         &mut self,
         node: &str,
         intent: Intent,
@@ -44,8 +46,8 @@ impl Intents {
         now: Time,
         members: usize,
     ) -> bool {
-        if let Some((known, kind, _)) = self.newest.get(node)
-            && (time, intent) <= (*known, *kind)
+        if let Some((known_time, kind, _)) = self.newest.get(node)
+            && (time, intent) <= (*known_time, *kind)
         {
             return false;
         }
@@ -54,21 +56,21 @@ impl Intents {
             self.drop_oldest();
         }
         let name = Name::from(node);
-        self.ages.insert((now, name.clone()));
+        self.by_age.insert((now, name.clone()));
         self.newest.insert(name, (time, intent, now));
         true
     }
 
     /// Removes and returns the unexpired intent of a node that has become a member.
     pub(super) fn take(&mut self, node: &str, now: Time) -> Option<(LamportTime, Intent)> {
-        let (time, intent, kept) = self.remove(node)?;
-        (now.saturating_sub(kept) <= KEPT).then_some((time, intent))
+        let (time, intent, received_at) = self.remove(node)?;
+        (now.saturating_sub(received_at) <= INTENT_TTL).then_some((time, intent))
     }
 
     /// Removes expired intents.
     pub(super) fn expire(&mut self, now: Time) {
-        while let Some((kept, _)) = self.ages.first()
-            && now.saturating_sub(*kept) > KEPT
+        while let Some((received_at, _)) = self.by_age.first()
+            && now.saturating_sub(*received_at) > INTENT_TTL
         {
             self.drop_oldest();
         }
@@ -76,12 +78,12 @@ impl Intents {
 
     fn remove(&mut self, node: &str) -> Option<(LamportTime, Intent, Time)> {
         let (name, value) = self.newest.remove_entry(node)?;
-        self.ages.remove(&(value.2, name));
+        self.by_age.remove(&(value.2, name));
         Some(value)
     }
 
     fn drop_oldest(&mut self) {
-        if let Some((_, name)) = self.ages.pop_first() {
+        if let Some((_, name)) = self.by_age.pop_first() {
             self.newest.remove(&name);
         }
     }
@@ -94,38 +96,38 @@ mod tests {
     const NOW: Time = Time::from_secs(1);
 
     #[test]
-    fn the_newest_intent_is_kept_and_leaving_wins_a_tie() {
-        let mut intents = Intents::default();
-        assert!(intents.keep("a", Intent::Join, 5, NOW, 1));
-        assert!(!intents.keep("a", Intent::Join, 5, NOW, 1));
-        assert!(!intents.keep("a", Intent::Leave, 4, NOW, 1));
-        assert!(intents.keep("a", Intent::Leave, 5, NOW, 1));
-        assert!(!intents.keep("a", Intent::Join, 5, NOW, 1));
+    fn newest_intent_wins_and_leave_wins_ties() {
+        let mut intents = IntentBuffer::default();
+        assert!(intents.insert("a", Intent::Join, 5, NOW, 1));
+        assert!(!intents.insert("a", Intent::Join, 5, NOW, 1));
+        assert!(!intents.insert("a", Intent::Leave, 4, NOW, 1));
+        assert!(intents.insert("a", Intent::Leave, 5, NOW, 1));
+        assert!(!intents.insert("a", Intent::Join, 5, NOW, 1));
         assert_eq!(intents.take("a", NOW), Some((5, Intent::Leave)));
         assert_eq!(intents.take("a", NOW), None);
     }
 
     #[test]
-    fn an_intent_is_forgotten_after_five_minutes() {
-        let mut intents = Intents::default();
-        intents.keep("a", Intent::Join, 5, NOW, 1);
-        intents.keep("b", Intent::Join, 5, NOW + KEPT, 1);
-        intents.expire(NOW + KEPT);
+    fn intent_expires_after_five_minutes() {
+        let mut intents = IntentBuffer::default();
+        intents.insert("a", Intent::Join, 5, NOW, 1);
+        intents.insert("b", Intent::Join, 5, NOW + INTENT_TTL, 1);
+        intents.expire(NOW + INTENT_TTL);
         assert_eq!(intents.newest.len(), 2);
-        assert_eq!(intents.take("a", NOW + KEPT * 2), None);
-        intents.expire(NOW + KEPT * 2 + Duration::from_secs(1));
-        assert!(intents.newest.is_empty() && intents.ages.is_empty());
+        assert_eq!(intents.take("a", NOW + INTENT_TTL * 2), None);
+        intents.expire(NOW + INTENT_TTL * 2 + Duration::from_secs(1));
+        assert!(intents.newest.is_empty() && intents.by_age.is_empty());
     }
 
     #[test]
-    fn made_up_names_push_out_the_oldest_and_no_more_than_the_cap_are_kept() {
-        let mut intents = Intents::default();
+    fn unknown_names_evict_the_oldest_at_capacity() {
+        let mut intents = IntentBuffer::default();
         for number in 0..5_000_u64 {
             let now = NOW + Duration::from_millis(number);
-            assert!(intents.keep(&format!("n{number}"), Intent::Leave, number, now, 300));
+            assert!(intents.insert(&format!("n{number}"), Intent::Leave, number, now, 300));
         }
         assert_eq!(intents.newest.len(), 1_200);
-        assert_eq!(intents.ages.len(), 1_200);
+        assert_eq!(intents.by_age.len(), 1_200);
         assert!(intents.newest.contains_key("n4999"));
         assert!(!intents.newest.contains_key("n0"));
     }

@@ -2,9 +2,9 @@
 
 use herald_base::msgpack::{Writer, read_map};
 
-use super::members::Record;
-use super::message::{MessageError, body_of};
-use super::{KeyAnswer, KeyOperation, Query, meta};
+use super::members::MemberRecord;
+use super::message::{MessageError, body_reader};
+use super::{KeyOperation, KeyResponse, Query, meta};
 
 /// Requests only an acknowledgement.
 pub(super) const PING: &str = "_serf_ping";
@@ -16,16 +16,16 @@ const REMOVE: &str = "_serf_remove-key";
 const LIST: &str = "_serf_list-keys";
 
 /// The type bytes of payloads.
-const CONFLICT_ANSWER: u8 = 6;
+const CONFLICT_RESPONSE: u8 = 6;
 const KEY_REQUEST: u8 = 7;
-const KEY_ANSWER: u8 = 8;
+const KEY_RESPONSE: u8 = 8;
 
 /// The response to a keyring query is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("answer to a key query is malformed: {0}")]
-pub struct KeyAnswerError(MessageError);
+pub struct KeyResponseError(MessageError);
 
-impl<E: Into<MessageError>> From<E> for KeyAnswerError {
+impl<E: Into<MessageError>> From<E> for KeyResponseError {
     fn from(cause: E) -> Self {
         Self(cause.into())
     }
@@ -33,8 +33,8 @@ impl<E: Into<MessageError>> From<E> for KeyAnswerError {
 
 impl Query {
     /// Builds the query that runs a keyring operation on every member, with no acknowledgements and
-    /// the default timeout. Decode the responses with [`KeyAnswer::decode`].
-    pub fn keys(operation: &KeyOperation, relay_factor: u8) -> Self {
+    /// the default timeout. Decode the responses with [`KeyResponse::decode`].
+    pub fn for_key_operation(operation: &KeyOperation, relay_factor: u8) -> Self {
         let (name, key): (_, &[u8]) = match operation {
             KeyOperation::Install(key) => (INSTALL, key),
             KeyOperation::Use(key) => (USE, key),
@@ -44,7 +44,7 @@ impl Query {
         let mut payload = vec![KEY_REQUEST];
         let mut writer = Writer::old(&mut payload);
         writer.map(1);
-        writer.key("Key").octets(key);
+        writer.key("Key").bytes(key);
         Self {
             name: name.to_owned(),
             payload,
@@ -67,8 +67,8 @@ pub(super) fn key_operation(
     if !matches!(name, INSTALL | USE | REMOVE | LIST) {
         return Ok(None);
     }
-    let mut reader = body_of(payload, KEY_REQUEST)?;
-    read_map!(reader { b"Key" => key = reader.octets()?.to_vec(), });
+    let mut reader = body_reader(payload, KEY_REQUEST)?;
+    read_map!(reader { b"Key" => key = reader.bytes()?.to_vec(), });
     Ok(Some(match name {
         INSTALL => KeyOperation::Install(key),
         USE => KeyOperation::Use(key),
@@ -78,45 +78,45 @@ pub(super) fn key_operation(
 }
 
 /// Encodes the response to a conflict query: the member, or nil if it is unknown.
-pub(super) fn conflict_answer(record: Option<&Record>) -> Vec<u8> {
-    let mut payload = vec![CONFLICT_ANSWER];
+pub(super) fn conflict_response(record: Option<&MemberRecord>) -> Vec<u8> {
+    let mut payload = vec![CONFLICT_RESPONSE];
     let mut writer = Writer::old(&mut payload);
     let Some(record) = record else {
         writer.nil();
         return payload;
     };
-    let [least, greatest, spoken, delegate @ ..] = record.versions.0;
-    let [delegate_least, delegate_greatest, delegate_spoken] = delegate;
+    let [protocol_min, max_protocol, protocol_current, delegate @ ..] = record.versions.0;
+    let [delegate_min, max_delegate, delegate_current] = delegate;
     writer.map(11);
     writer.key("Addr").ip(record.address.ip());
-    writer.key("DelegateCur").unsigned(delegate_spoken);
-    writer.key("DelegateMax").unsigned(delegate_greatest);
-    writer.key("DelegateMin").unsigned(delegate_least);
-    writer.key("Name").text(&record.name);
+    writer.key("DelegateCur").unsigned(delegate_current);
+    writer.key("DelegateMax").unsigned(max_delegate);
+    writer.key("DelegateMin").unsigned(delegate_min);
+    writer.key("Name").string(&record.name);
     writer.key("Port").unsigned(record.address.port());
-    writer.key("ProtocolCur").unsigned(spoken);
-    writer.key("ProtocolMax").unsigned(greatest);
-    writer.key("ProtocolMin").unsigned(least);
+    writer.key("ProtocolCur").unsigned(protocol_current);
+    writer.key("ProtocolMax").unsigned(max_protocol);
+    writer.key("ProtocolMin").unsigned(protocol_min);
     writer.key("Status").unsigned(record.status as u8);
     meta::write(&record.tags, writer.key("Tags"));
     payload
 }
 
-impl KeyAnswer {
-    /// Decodes a response to a query built by [`Query::keys`].
+impl KeyResponse {
+    /// Decodes a response to a query built by [`Query::for_key_operation`].
     ///
     /// # Errors
     /// The payload is malformed.
-    pub fn decode(payload: &[u8]) -> Result<Self, KeyAnswerError> {
-        let mut reader = body_of(payload, KEY_ANSWER)?;
+    pub fn decode(payload: &[u8]) -> Result<Self, KeyResponseError> {
+        let mut reader = body_reader(payload, KEY_RESPONSE)?;
         read_map!(reader {
-            b"Result" => done = reader.boolean()?,
-            b"Message" => message = reader.text()?.to_owned(),
-            b"PrimaryKey" => primary = reader.text()?.to_owned(),
-            b"Keys" => keys = reader.list(|reader| reader.text().map(str::to_owned))?,
+            b"Result" => success = reader.boolean()?,
+            b"Message" => message = reader.string()?.to_owned(),
+            b"PrimaryKey" => primary = reader.string()?.to_owned(),
+            b"Keys" => keys = reader.list(|reader| reader.string().map(str::to_owned))?,
         });
         Ok(Self {
-            done,
+            success,
             message,
             keys,
             primary,
@@ -125,25 +125,25 @@ impl KeyAnswer {
 
     /// Encodes the response payload.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut payload = vec![KEY_ANSWER];
+        let mut payload = vec![KEY_RESPONSE];
         let mut writer = Writer::old(&mut payload);
         writer.map(4);
         writer.key("Keys").array_or_nil(self.keys.len());
         for key in &self.keys {
-            writer.text(key);
+            writer.string(key);
         }
-        writer.key("Message").text(&self.message);
-        writer.key("PrimaryKey").text(&self.primary);
-        writer.key("Result").boolean(self.done);
+        writer.key("Message").string(&self.message);
+        writer.key("PrimaryKey").string(&self.primary);
+        writer.key("Result").boolean(self.success);
         payload
     }
 
     /// Encodes the response with as many keys as fit the byte limit. A truncated response says so
     /// in its message.
-    pub(super) fn encode_within(mut self, octets_max: usize) -> Vec<u8> {
+    pub(super) fn encode_within(mut self, max_bytes: usize) -> Vec<u8> {
         let keys = self.keys.len();
         let mut payload = self.encode();
-        while payload.len() > octets_max && self.keys.pop().is_some() {
+        while payload.len() > max_bytes && self.keys.pop().is_some() {
             let shown = self.keys.len();
             self.message =
                 format!("truncated key list response, showing first {shown} of {keys} keys");

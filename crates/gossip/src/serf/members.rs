@@ -14,7 +14,7 @@ use crate::wire::Versions;
 
 /// One member.
 #[derive(Clone, Debug)]
-pub(super) struct Record {
+pub(super) struct MemberRecord {
     pub(super) name: Name,
     pub(super) address: SocketAddr,
     pub(super) tags: Arc<Tags>,
@@ -25,7 +25,7 @@ pub(super) struct Record {
     /// Lamport time of the latest intent applied to the status, or 0 if there was none.
     pub(super) status_time: LamportTime,
     /// When the member failed or left.
-    pub(super) gone: Time,
+    pub(super) gone_at: Time,
     /// How long the member had already been failed at `gone`, which cannot predate this agent's
     /// start.
     pub(super) failed_before: Duration,
@@ -37,14 +37,14 @@ pub(super) enum LeaveEffect {
     /// The intent is older than the known status.
     Stale,
     /// Only the status time changed.
-    Noted,
+    TimeUpdated,
     /// The member is now leaving.
     Leaving,
     /// The member had failed and is now marked as left.
     Left,
 }
 
-impl Record {
+impl MemberRecord {
     fn new(node: &Node) -> Self {
         Self {
             name: node.name.clone(),
@@ -54,7 +54,7 @@ impl Record {
             versions: node.versions,
             status: MemberStatus::Alive,
             status_time: 0,
-            gone: Time::ZERO,
+            gone_at: Time::ZERO,
             failed_before: Duration::ZERO,
         }
     }
@@ -88,10 +88,12 @@ impl Record {
             }
             MemberStatus::Failed => {
                 self.status = MemberStatus::Left;
-                self.gone = now;
+                self.gone_at = now;
                 LeaveEffect::Left
             }
-            MemberStatus::None | MemberStatus::Leaving | MemberStatus::Left => LeaveEffect::Noted,
+            MemberStatus::None | MemberStatus::Leaving | MemberStatus::Left => {
+                LeaveEffect::TimeUpdated
+            }
         }
     }
 
@@ -108,18 +110,18 @@ impl Record {
     }
 
     /// Records that SWIM declared the member dead. Returns the new status, if it changed.
-    pub(super) fn die(&mut self, now: Time) -> Option<MemberStatus> {
+    pub(super) fn mark_dead(&mut self, now: Time) -> Option<MemberStatus> {
         self.status = match self.status {
             MemberStatus::Leaving => MemberStatus::Left,
             MemberStatus::Alive => MemberStatus::Failed,
             MemberStatus::None | MemberStatus::Left | MemberStatus::Failed => return None,
         };
-        self.gone = now;
+        self.gone_at = now;
         Some(self.status)
     }
 
     /// Converts the record to the public member type.
-    pub(super) fn member(&self) -> Member {
+    pub(super) fn to_member(&self) -> Member {
         Member {
             name: self.name.as_ref().to_owned(),
             address: self.address.ip(),
@@ -134,7 +136,7 @@ impl Record {
 /// All members, sorted by name.
 #[derive(Debug, Default)]
 pub(super) struct Members {
-    records: BTreeMap<Name, Record>,
+    records: BTreeMap<Name, MemberRecord>,
     /// Number of members at each address.
     addresses: HashMap<SocketAddr, u32>,
     /// The member that most recently joined with each node ID.
@@ -154,7 +156,7 @@ impl Members {
             limit,
             ..Self::default()
         };
-        members.create(own);
+        members.insert(own);
         members
     }
 
@@ -166,51 +168,51 @@ impl Members {
         self.version
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&Record> {
+    pub(super) fn get(&self, name: &str) -> Option<&MemberRecord> {
         self.records.get(name)
     }
 
     /// Applies a leave intent to a member.
     pub(super) fn leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
-        self.change(name, |record| record.leave(time, now))
+        self.modify(name, |record| record.leave(time, now))
             .unwrap_or(LeaveEffect::Stale)
     }
 
     /// Applies a leave reported by a push/pull to a member.
     pub(super) fn merge_leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
-        self.change(name, |record| record.merge_leave(time, now))
+        self.modify(name, |record| record.merge_leave(time, now))
             .unwrap_or(LeaveEffect::Stale)
     }
 
     /// Applies a join intent to a member. Returns whether it was new.
     pub(super) fn join(&mut self, name: &str, time: LamportTime) -> bool {
-        self.change(name, |record| record.join(time))
+        self.modify(name, |record| record.join(time))
             .unwrap_or(false)
     }
 
     /// Records that SWIM declared a member dead. Returns the new status, if it changed.
-    pub(super) fn die(&mut self, name: &str, now: Time) -> Option<MemberStatus> {
-        self.change(name, |record| record.die(now)).flatten()
+    pub(super) fn mark_dead(&mut self, name: &str, now: Time) -> Option<MemberStatus> {
+        self.modify(name, |record| record.mark_dead(now)).flatten()
     }
 
     /// Marks a member as alive, whatever its status was.
     pub(super) fn revive(&mut self, name: &str) {
-        self.change(name, |record| {
+        self.modify(name, |record| {
             record.status = MemberStatus::Alive;
-            record.gone = Time::ZERO;
+            record.gone_at = Time::ZERO;
             record.failed_before = Duration::ZERO;
         });
     }
 
-    fn change<R>(&mut self, name: &str, change: impl FnOnce(&mut Record) -> R) -> Option<R> {
+    fn modify<R>(&mut self, name: &str, change: impl FnOnce(&mut MemberRecord) -> R) -> Option<R> {
         let record = self.records.get_mut(name)?;
-        let before = record.status;
+        let previous = record.status;
         let result = change(record);
-        self.version += u64::from(record.status != before);
+        self.version += u64::from(record.status != previous);
         Some(result)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &MemberRecord> {
         self.records.values()
     }
 
@@ -219,61 +221,62 @@ impl Members {
     }
 
     /// Whether any member has this address.
-    pub(super) fn is_address(&self, address: SocketAddr) -> bool {
+    pub(super) fn has_address(&self, address: SocketAddr) -> bool {
         self.addresses.contains_key(&address)
     }
 
     /// Adds a live member. If the table is full, evicts and returns the member that has been gone
     /// longest.
-    pub(super) fn create(&mut self, node: &Node) -> Option<Record> {
-        let displaced = (self.records.len() >= self.limit)
+    pub(super) fn insert(&mut self, node: &Node) -> Option<MemberRecord> {
+        let evicted = (self.records.len() >= self.limit)
             .then(|| self.longest_gone())
             .flatten()
             .and_then(|name| self.remove(&name));
         self.version += 1;
         *self.addresses.entry(node.address).or_default() += 1;
-        self.records.insert(node.name.clone(), Record::new(node));
-        displaced
+        self.records
+            .insert(node.name.clone(), MemberRecord::new(node));
+        evicted
     }
 
     /// Adds a member that has been failed for `failed_for`, unless it is known or the table is full.
     pub(super) fn restore(&mut self, node: &Node, now: Time, failed_for: Duration) {
         if self.records.len() < self.limit && self.get(&node.name).is_none() {
-            self.create(node);
-            self.die(&node.name, now);
-            self.change(&node.name, |record| record.failed_before = failed_for);
+            self.insert(node);
+            self.mark_dead(&node.name, now);
+            self.modify(&node.name, |record| record.failed_before = failed_for);
         }
     }
 
     /// Records the node id of a member that has joined. Returns another live member with that id.
-    pub(super) fn take_id(&mut self, name: &Name) -> Option<Name> {
+    pub(super) fn register_id(&mut self, name: &Name) -> Option<Name> {
         let id = self.get(name)?.id()?.to_owned();
-        let before = self.ids.insert(id, name.clone())?;
-        let there = self.get(&before)?.status == MemberStatus::Alive;
-        (there && before != *name).then_some(before)
+        let previous = self.ids.insert(id, name.clone())?;
+        let is_alive = self.get(&previous)?.status == MemberStatus::Alive;
+        (is_alive && previous != *name).then_some(previous)
     }
 
     /// Updates a known member's address, tags and versions. Returns whether anything changed.
-    pub(super) fn describe(&mut self, node: &Node) -> bool {
+    pub(super) fn update(&mut self, node: &Node) -> bool {
         let Some(record) = self.records.get_mut(&node.name) else {
             return false;
         };
-        let same_place = record.address == node.address;
+        let same_address = record.address == node.address;
         let same_meta = record.meta == node.meta;
-        if same_place && same_meta && record.versions == node.versions {
+        if same_address && same_meta && record.versions == node.versions {
             return false;
         }
         self.version += 1;
         record.versions = node.versions;
         if !same_meta {
-            leave_id(&mut self.ids, record);
+            release_id(&mut self.ids, record);
             record.tags = meta::decode(&node.meta).unwrap_or_default().into();
             record.meta = node.meta.clone();
         }
-        if !same_place {
-            let before = std::mem::replace(&mut record.address, node.address);
+        if !same_address {
+            let previous = std::mem::replace(&mut record.address, node.address);
             *self.addresses.entry(node.address).or_default() += 1;
-            self.leave_address(before);
+            self.release_address(previous);
         }
         true
     }
@@ -286,11 +289,11 @@ impl Members {
             .map(|record| &*record.tags)
     }
 
-    pub(super) fn remove(&mut self, name: &str) -> Option<Record> {
+    pub(super) fn remove(&mut self, name: &str) -> Option<MemberRecord> {
         let record = self.records.remove(name)?;
         self.version += 1;
-        leave_id(&mut self.ids, &record);
-        self.leave_address(record.address);
+        release_id(&mut self.ids, &record);
+        self.release_address(record.address);
         self.prunes
             .retain(|(_, pruned)| pruned.as_ref() != record.name.as_ref());
         Some(record)
@@ -310,10 +313,10 @@ impl Members {
 
     /// Pops the next member whose removal is due. A member that has rejoined is skipped even if it
     /// has failed since, because the forced leave applied to its earlier session.
-    pub(super) fn take_prune(&mut self, now: Time) -> Option<Name> {
+    pub(super) fn pop_due_prune(&mut self, now: Time) -> Option<Name> {
         while self.next_prune().is_some_and(|due| due <= now) {
             let (_, name) = self.prunes.pop_front()?;
-            let stays = |record: &Record| {
+            let stays = |record: &MemberRecord| {
                 matches!(record.status, MemberStatus::Alive | MemberStatus::Failed)
             };
             if !self.get(&name).is_none_or(stays) {
@@ -326,11 +329,11 @@ impl Members {
     fn longest_gone(&self) -> Option<Name> {
         self.iter()
             .filter(|record| matches!(record.status, MemberStatus::Failed | MemberStatus::Left))
-            .min_by_key(|record| record.gone)
+            .min_by_key(|record| record.gone_at)
             .map(|record| record.name.clone())
     }
 
-    fn leave_address(&mut self, address: SocketAddr) {
+    fn release_address(&mut self, address: SocketAddr) {
         if let Some(members) = self.addresses.get_mut(&address) {
             *members -= 1;
             if *members == 0 {
@@ -341,7 +344,7 @@ impl Members {
 }
 
 /// Removes the member's entry from the node ID index.
-fn leave_id(ids: &mut HashMap<String, Name>, record: &Record) {
+fn release_id(ids: &mut HashMap<String, Name>, record: &MemberRecord) {
     if let Some(id) = record.id()
         && ids.get(id) == Some(&record.name)
     {

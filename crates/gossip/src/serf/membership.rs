@@ -5,33 +5,33 @@ use std::time::Duration;
 use herald_types::MemberStatus;
 
 use super::intents::Intent;
-use super::layer::{Layer, Leave};
-use super::members::{LeaveEffect, Record};
+use super::layer::{LeaveState, SerfLayer};
+use super::members::{LeaveEffect, MemberRecord};
 use super::message::{self, Message};
-use super::state::State;
-use super::{Change, LamportTime, Memory, Notice, SerfError, meta};
-use crate::actions::{Actions, Request, Time};
+use super::state::PushPullState;
+use super::{LamportTime, MemberChange, Notice, SerfError, SnapshotRecord, meta};
+use crate::actions::{Actions, StreamRequest, Time};
 use crate::swim::{Name, Node};
-use crate::wire::is_name;
+use crate::wire::is_valid_name;
 
 /// Minimum interval between log lines about peers' claims regarding this node.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of former member names retained.
-const FORMER_MAX: usize = 65_536;
+const MAX_FORMER_MEMBERS: usize = 65_536;
 
-impl Layer {
+impl SerfLayer {
     /// Handles a node that SWIM reports as alive.
-    pub(super) fn joined(&mut self, now: Time, node: &Node, actions: &mut Actions) {
+    pub(super) fn on_joined(&mut self, now: Time, node: &Node, actions: &mut Actions) {
         if node.name == self.name {
             return;
         }
         if self.members.get(&node.name).is_some() {
-            self.members.describe(node);
+            self.members.update(node);
             self.members.revive(&node.name);
         } else {
-            if let Some(displaced) = self.members.create(node) {
-                self.erased(&displaced, actions);
+            if let Some(evicted) = self.members.insert(node) {
+                self.on_erased(&evicted, actions);
             }
             // An intent may have arrived before the node's alive message.
             match self.intents.take(&node.name, now) {
@@ -44,40 +44,47 @@ impl Layer {
                 None => {}
             }
         }
-        self.challenged.extend(self.members.take_id(&node.name));
-        self.tell(Change::Joined, &node.name, actions);
-        self.remember(Memory::Alive(node.name.clone(), node.address), actions);
+        self.to_challenge
+            .extend(self.members.register_id(&node.name));
+        self.notify(MemberChange::Joined, &node.name, actions);
+        self.persist(
+            SnapshotRecord::Alive(node.name.clone(), node.address),
+            actions,
+        );
     }
 
     /// Handles a node that SWIM reports as dead or left. Only a preceding leave intent
     /// distinguishes the two.
-    pub(super) fn died(&mut self, now: Time, node: &Node, actions: &mut Actions) {
+    pub(super) fn on_died(&mut self, now: Time, node: &Node, actions: &mut Actions) {
         if node.name == self.name {
             return;
         }
-        let change = match self.members.die(&node.name, now) {
-            Some(MemberStatus::Left) => Change::Left,
-            Some(_) => Change::Failed,
+        let change = match self.members.mark_dead(&node.name, now) {
+            Some(MemberStatus::Left) => MemberChange::Left,
+            Some(_) => MemberChange::Failed,
             None => return,
         };
-        self.tell(change, &node.name, actions);
-        self.remember(Memory::NotAlive(node.name.clone()), actions);
+        self.notify(change, &node.name, actions);
+        self.persist(SnapshotRecord::NotAlive(node.name.clone()), actions);
     }
 
     /// Handles a change of a node's tags or address.
-    pub(super) fn updated(&mut self, node: &Node, actions: &mut Actions) {
+    pub(super) fn on_updated(&mut self, node: &Node, actions: &mut Actions) {
         let before = self.members.get(&node.name).map(|record| record.address);
-        if !self.members.describe(node) {
+        if !self.members.update(node) {
             return;
         }
-        self.tell(Change::Updated, &node.name, actions);
+        self.notify(MemberChange::Updated, &node.name, actions);
         if before != Some(node.address) && node.name != self.name {
-            self.remember(Memory::Alive(node.name.clone(), node.address), actions);
+            self.persist(
+                SnapshotRecord::Alive(node.name.clone(), node.address),
+                actions,
+            );
         }
     }
 
     /// Handles a leave intent. Returns whether to rebroadcast it.
-    pub(super) fn leave_intent(
+    pub(super) fn on_leave_intent(
         &mut self,
         now: Time,
         leave: message::Leave<'_>,
@@ -88,21 +95,21 @@ impl Layer {
         }
         let Some(record) = self.members.get(leave.node) else {
             let members = self.members.len();
-            let kept = &mut self.intents;
-            return kept.keep(leave.node, Intent::Leave, leave.time, now, members);
+            let intents = &mut self.intents;
+            return intents.insert(leave.node, Intent::Leave, leave.time, now, members);
         };
         let own = record.name == self.name;
         // Refute a leave about this node with a newer join intent.
-        if own && leave.time > record.status_time && self.leave == Leave::No {
+        if own && leave.time > record.status_time && self.leave == LeaveState::NotLeaving {
             if self.quiet_until <= now {
-                self.quiet_until = now + QUIET;
+                self.quiet_until = now + LOG_INTERVAL;
                 tracing::info!("refuting a leave intent about this node");
             }
-            self.declare_join();
+            self.broadcast_join();
             return false;
         }
         let effect = self.members.leave(leave.node, leave.time, now);
-        self.left(leave.node, effect, actions);
+        self.notify_if_left(leave.node, effect, actions);
         if leave.prune && !own && effect != LeaveEffect::Stale {
             self.prune(now, leave.node, actions);
         }
@@ -110,7 +117,7 @@ impl Layer {
     }
 
     /// Handles a join intent. Returns whether to rebroadcast it.
-    pub(super) fn join_intent(&mut self, now: Time, join: message::Join<'_>) -> bool {
+    pub(super) fn on_join_intent(&mut self, now: Time, join: message::Join<'_>) -> bool {
         if !self.clock.witness(join.time) {
             return false;
         }
@@ -118,8 +125,8 @@ impl Layer {
             return self.members.join(join.node, join.time);
         }
         let members = self.members.len();
-        let kept = &mut self.intents;
-        kept.keep(join.node, Intent::Join, join.time, now, members)
+        let intents = &mut self.intents;
+        intents.insert(join.node, Intent::Join, join.time, now, members)
     }
 
     /// Merges the serf state of a push/pull. Nothing from it is rebroadcast.
@@ -127,11 +134,11 @@ impl Layer {
         &mut self,
         now: Time,
         join: bool,
-        state: &State<'_>,
+        state: &PushPullState<'_>,
         actions: &mut Actions,
     ) {
         // A peer's clock holds the time of its next message, which is one past the last time used.
-        let joins = join && self.is_unsaid();
+        let joins = join && self.needs_join_intent();
         for (clock, next) in [
             (&mut self.clock, state.time),
             (&mut self.event_clock, state.event_time),
@@ -147,7 +154,7 @@ impl Layer {
         let times: std::collections::BTreeMap<_, _> = state.statuses.iter().copied().collect();
         let left: std::collections::BTreeSet<_> = state.left.iter().copied().collect();
         if let Some(time) = times.get(&*self.name).filter(|_| joins) {
-            self.heard_of_own_leave(*time);
+            self.witness_own_leave(*time);
         }
         for name in &left {
             let time = times.get(name).copied().unwrap_or(0);
@@ -155,12 +162,12 @@ impl Layer {
         }
         self.renew_join(state.time, times.get(&*self.name).copied());
         for (name, time) in times {
-            if is_name(name) && self.members.get(name).is_none() {
-                self.former.note(name, FORMER_MAX);
+            if is_valid_name(name) && self.members.get(name).is_none() {
+                self.former.insert(name, MAX_FORMER_MEMBERS);
             }
-            if !left.contains(name) && is_name(name) {
+            if !left.contains(name) && is_valid_name(name) {
                 let join = message::Join { time, node: name };
-                self.join_intent(now, join);
+                self.on_join_intent(now, join);
             }
         }
         if join && self.ignore_old {
@@ -173,28 +180,29 @@ impl Layer {
                 payload,
                 coalesce: false,
             };
-            self.user_event(event, actions);
+            self.on_user_event(event, actions);
         }
     }
 
     fn merge_left(&mut self, now: Time, name: &str, time: LamportTime, actions: &mut Actions) {
-        if !is_name(name) || !self.clock.witness(time) {
+        if !is_valid_name(name) || !self.clock.witness(time) {
             return;
         }
         let Some(record) = self.members.get(name) else {
             let members = self.members.len();
-            self.intents.keep(name, Intent::Leave, time, now, members);
+            self.intents.insert(name, Intent::Leave, time, now, members);
             return;
         };
         if record.name == self.name {
-            if time.saturating_add(1) >= record.status_time && self.leave == Leave::No {
-                self.heard_of_own_leave(time);
-                self.declare_join();
+            if time.saturating_add(1) >= record.status_time && self.leave == LeaveState::NotLeaving
+            {
+                self.witness_own_leave(time);
+                self.broadcast_join();
             }
             return;
         }
         let effect = self.members.merge_leave(name, time, now);
-        self.left(name, effect, actions);
+        self.notify_if_left(name, effect, actions);
     }
 
     /// Announces this node's join again if a peer may hold a later leave for its name. `clock` is
@@ -207,32 +215,32 @@ impl Layer {
         let latest = listed.unwrap_or(clock.saturating_sub(1));
         let own = self.members.get(&self.name);
         let outdated = own.is_some_and(|own| own.status_time < latest);
-        if outdated && self.declared && self.leave == Leave::No {
-            self.heard_of_own_leave(latest);
-            self.declare_join();
+        if outdated && self.join_announced && self.leave == LeaveState::NotLeaving {
+            self.witness_own_leave(latest);
+            self.broadcast_join();
         }
     }
 
     /// Advances the clock past a leave of this node that peers know about. A peer that learned of
     /// it by push/pull adds one to its time. A join at that time would lose, and this node would
     /// stay `leaving` there forever.
-    fn heard_of_own_leave(&mut self, time: LamportTime) {
+    fn witness_own_leave(&mut self, time: LamportTime) {
         self.clock.witness(time.saturating_add(1));
     }
 
     /// Broadcasts a join intent for this node, to announce it or to refute a leave.
-    pub(super) fn declare_join(&mut self) {
-        self.declared = true;
-        let time = self.clock.take();
+    pub(super) fn broadcast_join(&mut self) {
+        self.join_announced = true;
+        let time = self.clock.increment();
         let name = self.name.clone();
         self.members.join(&name, time);
         let join = message::Join { time, node: &name };
-        self.spread(Some(name.clone()), &Message::Join(join));
+        self.broadcast_intent(Some(name.clone()), &Message::Join(join));
     }
 
     /// Broadcasts a leave intent for this node.
-    pub(super) fn declare_leave(&mut self, now: Time) {
-        let time = self.clock.take();
+    pub(super) fn broadcast_leave(&mut self, now: Time) {
+        let time = self.clock.increment();
         let name = self.name.clone();
         self.members.leave(&name, time, now);
         let leave = message::Leave {
@@ -240,12 +248,12 @@ impl Layer {
             node: &name,
             prune: false,
         };
-        self.spread(Some(name.clone()), &Message::Leave(leave));
+        self.broadcast_intent(Some(name.clone()), &Message::Leave(leave));
     }
 
     /// Whether this node has yet to broadcast its first join intent, and is not leaving.
-    pub(super) fn is_unsaid(&self) -> bool {
-        !self.declared && !self.is_leaving()
+    pub(super) fn needs_join_intent(&self) -> bool {
+        !self.join_announced && !self.is_leaving()
     }
 
     /// Applies and broadcasts a leave intent on behalf of another member.
@@ -256,14 +264,14 @@ impl Layer {
         prune: bool,
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
-        self.ensure_staying()?;
+        self.ensure_not_leaving()?;
         if self.members.get(node).is_none() {
-            return Err(SerfError::Unknown(node.to_owned()));
+            return Err(SerfError::UnknownMember(node.to_owned()));
         }
-        let time = self.clock.take();
+        let time = self.clock.increment();
         let leave = message::Leave { time, node, prune };
-        if self.leave_intent(now, leave, actions) {
-            self.spread(None, &Message::Leave(leave));
+        if self.on_leave_intent(now, leave, actions) {
+            self.broadcast_intent(None, &Message::Leave(leave));
         }
         Ok(())
     }
@@ -275,7 +283,7 @@ impl Layer {
         let tombstone = self.config.tombstone_timeout;
         let due: Vec<Name> = (self.members.iter())
             .filter(|record| {
-                let gone = now.saturating_sub(record.gone);
+                let gone = now.saturating_sub(record.gone_at);
                 match record.status {
                     MemberStatus::Failed => {
                         gone.saturating_add(record.failed_before)
@@ -307,25 +315,27 @@ impl Layer {
         if self.random.random_range(0..alive) >= failed {
             return;
         }
-        for (_, to) in self.draw(1, |record| record.status == MemberStatus::Failed) {
-            actions.requests.push(Request::Exchange { to, join: true });
+        for (_, to) in self.sample_members(1, |record| record.status == MemberStatus::Failed) {
+            actions
+                .requests
+                .push(StreamRequest::PushPull { to, join: true });
         }
     }
 
     /// Removes a member from serf and from SWIM.
     pub(super) fn erase(&mut self, name: &str, actions: &mut Actions) {
         if let Some(record) = self.members.remove(name) {
-            self.erased(&record, actions);
+            self.on_erased(&record, actions);
         }
     }
 
-    fn erased(&mut self, record: &Record, actions: &mut Actions) {
+    fn on_erased(&mut self, record: &MemberRecord, actions: &mut Actions) {
         let name = &record.name;
-        self.former.note(name, FORMER_MAX);
-        self.locator.forget(name);
-        self.forgotten.push(name.clone());
-        self.remember(Memory::NotAlive(name.clone()), actions);
-        let notice = Notice::Member(Change::Reaped, record.member());
+        self.former.insert(name, MAX_FORMER_MEMBERS);
+        self.vivaldi.forget(name);
+        self.to_forget.push(name.clone());
+        self.persist(SnapshotRecord::NotAlive(name.clone()), actions);
+        let notice = Notice::Member(MemberChange::Reaped, record.to_member());
         actions.notices.push(notice);
     }
 
@@ -342,21 +352,21 @@ impl Layer {
         }
     }
 
-    fn left(&mut self, name: &str, effect: LeaveEffect, actions: &mut Actions) {
+    fn notify_if_left(&mut self, name: &str, effect: LeaveEffect, actions: &mut Actions) {
         if effect == LeaveEffect::Left {
-            self.tell(Change::Left, name, actions);
+            self.notify(MemberChange::Left, name, actions);
         }
     }
 
-    pub(super) fn tell(&mut self, change: Change, name: &str, actions: &mut Actions) {
+    pub(super) fn notify(&mut self, change: MemberChange, name: &str, actions: &mut Actions) {
         if let Some(record) = self.members.get(name) {
-            let notice = Notice::Member(change, record.member());
+            let notice = Notice::Member(change, record.to_member());
             actions.notices.push(notice);
         }
     }
 
     /// Broadcasts an intent, if there is another live member.
-    fn spread(&mut self, key: Option<Name>, intent: &Message<'_>) {
+    fn broadcast_intent(&mut self, key: Option<Name>, intent: &Message<'_>) {
         let gone = |status| matches!(status, MemberStatus::Failed | MemberStatus::Left);
         let mut others =
             (self.members.iter()).filter(|record| record.name != self.name && !gone(record.status));

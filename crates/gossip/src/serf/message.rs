@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
 
 use super::LamportTime;
-use crate::wire::{self, is_name};
+use crate::wire::{self, is_valid_name};
 
 /// The memberlist type byte that precedes every serf message.
 pub(super) const USER: u8 = 8;
@@ -17,11 +17,11 @@ const JOIN: u8 = 1;
 pub(super) const STATE: u8 = 2;
 const EVENT: u8 = 3;
 const QUERY: u8 = 4;
-const ANSWER: u8 = 5;
+const RESPONSE: u8 = 5;
 const RELAY: u8 = 9;
 
 /// Maximum size of a received message, far above anything that fits in a packet.
-const OCTETS_MAX: usize = 9 * 1_024;
+const MAX_BYTES: usize = 9 * 1_024;
 
 /// Query flag: every recipient acknowledges immediately.
 pub(super) const FLAG_ACKNOWLEDGE: u32 = 1;
@@ -35,8 +35,8 @@ const FLAG_ACKNOWLEDGEMENT: u32 = 1;
 pub(super) enum MessageError {
     #[error("message is empty")]
     Empty,
-    #[error("message has {octets} octets, at most {OCTETS_MAX} are accepted")]
-    Long { octets: usize },
+    #[error("message has {bytes} octets, at most {MAX_BYTES} are accepted")]
+    TooLarge { bytes: usize },
     #[error("message type {0} is not known")]
     Type(u8),
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub(super) enum Message<'a> {
     Join(Join<'a>),
     Event(Event<'a>),
     Query(Query<'a>),
-    Answer(Answer<'a>),
+    Response(QueryResponse<'a>),
     Relay(Relay<'a>),
 }
 
@@ -100,7 +100,7 @@ pub(super) struct Query<'a> {
 
 /// One node's response to a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Answer<'a> {
+pub(super) struct QueryResponse<'a> {
     pub(super) time: LamportTime,
     pub(super) id: u32,
     pub(super) from: &'a str,
@@ -121,19 +121,19 @@ pub(super) struct Relay<'a> {
 
 impl<'a> Message<'a> {
     /// Decodes a message whose memberlist type byte has been removed.
-    pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
-        if octets.len() > OCTETS_MAX {
-            let octets = octets.len();
-            return Err(MessageError::Long { octets });
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
+        if bytes.len() > MAX_BYTES {
+            let bytes = bytes.len();
+            return Err(MessageError::TooLarge { bytes });
         }
-        let (kind, body) = octets.split_first().ok_or(MessageError::Empty)?;
+        let (kind, body) = bytes.split_first().ok_or(MessageError::Empty)?;
         let reader = Reader::new(body);
         match *kind {
             LEAVE => read_leave(reader).map(Self::Leave),
             JOIN => read_join(reader).map(Self::Join),
             EVENT => read_event(reader).map(Self::Event),
             QUERY => read_query(reader).map(Self::Query),
-            ANSWER => read_answer(reader).map(Self::Answer),
+            RESPONSE => read_response(reader).map(Self::Response),
             RELAY => read_relay(reader).map(Self::Relay),
             kind => Err(MessageError::Type(kind)),
         }
@@ -142,42 +142,42 @@ impl<'a> Message<'a> {
     /// Appends the message without memberlist's type octet.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Leave(leave) => write_leave(leave, begin(LEAVE, out)),
-            Self::Join(join) => write_join(join, begin(JOIN, out)),
-            Self::Event(event) => write_event(event, begin(EVENT, out)),
-            Self::Query(query) => write_query(query, begin(QUERY, out)),
-            Self::Answer(answer) => write_answer(answer, begin(ANSWER, out)),
-            Self::Relay(relay) => write_relay(relay, begin(RELAY, out)),
+            Self::Leave(leave) => write_leave(leave, body_writer(LEAVE, out)),
+            Self::Join(join) => write_join(join, body_writer(JOIN, out)),
+            Self::Event(event) => write_event(event, body_writer(EVENT, out)),
+            Self::Query(query) => write_query(query, body_writer(QUERY, out)),
+            Self::Response(response) => write_response(response, body_writer(RESPONSE, out)),
+            Self::Relay(relay) => write_relay(relay, body_writer(RELAY, out)),
         }
     }
 
     /// Encodes the message for a packet, including memberlist's type byte.
     pub(super) fn to_packet(&self) -> Vec<u8> {
-        let mut octets = vec![USER];
-        self.encode(&mut octets);
-        octets
+        let mut bytes = vec![USER];
+        self.encode(&mut bytes);
+        bytes
     }
 }
 
 /// Validates a node name.
 fn node_name(name: &str) -> Result<&str, MessageError> {
-    let name = is_name(name).then_some(name);
+    let name = is_valid_name(name).then_some(name);
     name.ok_or(MessageError::Field("node name"))
 }
 
-fn socket_address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
-    wire::address(octets, port).map_err(|_| MessageError::Field("address"))
+fn socket_address(bytes: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
+    wire::decode_address(bytes, port).map_err(|_| MessageError::Field("address"))
 }
 
 /// Appends the type byte `kind` and returns a writer for the body.
-pub(super) fn begin(kind: u8, out: &mut Vec<u8>) -> Writer<'_> {
+pub(super) fn body_writer(kind: u8, out: &mut Vec<u8>) -> Writer<'_> {
     out.push(kind);
     Writer::old(out)
 }
 
 /// Checks the type byte against `kind` and returns a reader for the body.
-pub(super) fn body_of(octets: &[u8], kind: u8) -> Result<Reader<'_>, MessageError> {
-    match octets {
+pub(super) fn body_reader(bytes: &[u8], kind: u8) -> Result<Reader<'_>, MessageError> {
+    match bytes {
         [] => Err(MessageError::Empty),
         [first, body @ ..] if *first == kind => Ok(Reader::new(body)),
         [first, ..] => Err(MessageError::Type(*first)),
@@ -187,7 +187,7 @@ pub(super) fn body_of(octets: &[u8], kind: u8) -> Result<Reader<'_>, MessageErro
 fn read_leave(mut reader: Reader<'_>) -> Result<Leave<'_>, MessageError> {
     read_map!(reader {
         b"LTime" => time = reader.unsigned()?,
-        b"Node" => node = reader.text()?,
+        b"Node" => node = reader.string()?,
         b"Prune" => prune = reader.boolean()?,
     });
     let node = node_name(node)?;
@@ -197,14 +197,14 @@ fn read_leave(mut reader: Reader<'_>) -> Result<Leave<'_>, MessageError> {
 fn write_leave(leave: &Leave<'_>, mut writer: Writer<'_>) {
     writer.map(3);
     writer.key("LTime").unsigned(leave.time);
-    writer.key("Node").text(leave.node);
+    writer.key("Node").string(leave.node);
     writer.key("Prune").boolean(leave.prune);
 }
 
 fn read_join(mut reader: Reader<'_>) -> Result<Join<'_>, MessageError> {
     read_map!(reader {
         b"LTime" => time = reader.unsigned()?,
-        b"Node" => node = reader.text()?,
+        b"Node" => node = reader.string()?,
     });
     let node = node_name(node)?;
     Ok(Join { time, node })
@@ -213,14 +213,14 @@ fn read_join(mut reader: Reader<'_>) -> Result<Join<'_>, MessageError> {
 fn write_join(join: &Join<'_>, mut writer: Writer<'_>) {
     writer.map(2);
     writer.key("LTime").unsigned(join.time);
-    writer.key("Node").text(join.node);
+    writer.key("Node").string(join.node);
 }
 
 fn read_event(mut reader: Reader<'_>) -> Result<Event<'_>, MessageError> {
     read_map!(reader {
         b"LTime" => time = reader.unsigned()?,
-        b"Name" => name = reader.text()?,
-        b"Payload" => payload = reader.octets()?,
+        b"Name" => name = reader.string()?,
+        b"Payload" => payload = reader.bytes()?,
         b"CC" => coalesce = reader.boolean()?,
     });
     Ok(Event {
@@ -235,23 +235,23 @@ fn write_event(event: &Event<'_>, mut writer: Writer<'_>) {
     writer.map(4);
     writer.key("CC").boolean(event.coalesce);
     writer.key("LTime").unsigned(event.time);
-    writer.key("Name").text(event.name);
-    writer.key("Payload").octets_or_nil(event.payload);
+    writer.key("Name").string(event.name);
+    writer.key("Payload").bytes_or_nil(event.payload);
 }
 
 fn read_query(mut reader: Reader<'_>) -> Result<Query<'_>, MessageError> {
     read_map!(reader {
         b"LTime" => time = reader.unsigned()?,
         b"ID" => id = reader.unsigned()?,
-        b"Addr" => address = reader.octets()?,
+        b"Addr" => address = reader.bytes()?,
         b"Port" => port = reader.unsigned()?,
-        b"SourceNode" => source = reader.text()?,
+        b"SourceNode" => source = reader.string()?,
         b"Filters" => filters = read_filters(&mut reader)?,
         b"Flags" => flags = reader.unsigned()?,
         b"RelayFactor" => relay_factor = reader.unsigned()?,
         b"Timeout" => timeout: i64 = reader.signed()?,
-        b"Name" => name = reader.text()?,
-        b"Payload" => payload = reader.octets()?,
+        b"Name" => name = reader.string()?,
+        b"Payload" => payload = reader.bytes()?,
     });
     Ok(Query {
         time,
@@ -268,7 +268,7 @@ fn read_query(mut reader: Reader<'_>) -> Result<Query<'_>, MessageError> {
 }
 
 fn read_filters<'a>(reader: &mut Reader<'a>) -> Result<Vec<&'a [u8]>, MessageError> {
-    reader.list(|reader| match reader.octets()? {
+    reader.list(|reader| match reader.bytes()? {
         [] => Err(MessageError::Field("empty filter")),
         filter => Ok(filter),
     })
@@ -279,28 +279,28 @@ fn write_query(query: &Query<'_>, mut writer: Writer<'_>) {
     writer.key("Addr").ip(query.address.ip());
     writer.key("Filters").array_or_nil(query.filters.len());
     for filter in &query.filters {
-        writer.octets(filter);
+        writer.bytes(filter);
     }
     writer.key("Flags").unsigned(query.flags);
     writer.key("ID").unsigned(query.id);
     writer.key("LTime").unsigned(query.time);
-    writer.key("Name").text(query.name);
-    writer.key("Payload").octets_or_nil(query.payload);
+    writer.key("Name").string(query.name);
+    writer.key("Payload").bytes_or_nil(query.payload);
     writer.key("Port").unsigned(query.address.port());
     writer.key("RelayFactor").unsigned(query.relay_factor);
-    writer.key("SourceNode").text(query.source);
+    writer.key("SourceNode").string(query.source);
     writer.key("Timeout").unsigned(query.timeout_nanoseconds);
 }
 
-fn read_answer(mut reader: Reader<'_>) -> Result<Answer<'_>, MessageError> {
+fn read_response(mut reader: Reader<'_>) -> Result<QueryResponse<'_>, MessageError> {
     read_map!(reader {
         b"LTime" => time = reader.unsigned()?,
         b"ID" => id = reader.unsigned()?,
-        b"From" => from = reader.text()?,
+        b"From" => from = reader.string()?,
         b"Flags" => flags: u32 = reader.unsigned()?,
-        b"Payload" => payload = reader.octets()?,
+        b"Payload" => payload = reader.bytes()?,
     });
-    Ok(Answer {
+    Ok(QueryResponse {
         time,
         id,
         from: node_name(from)?,
@@ -309,32 +309,32 @@ fn read_answer(mut reader: Reader<'_>) -> Result<Answer<'_>, MessageError> {
     })
 }
 
-fn write_answer(answer: &Answer<'_>, mut writer: Writer<'_>) {
+fn write_response(response: &QueryResponse<'_>, mut writer: Writer<'_>) {
     writer.map(5);
-    let flags = u32::from(answer.acknowledgement) * FLAG_ACKNOWLEDGEMENT;
+    let flags = u32::from(response.acknowledgement) * FLAG_ACKNOWLEDGEMENT;
     writer.key("Flags").unsigned(flags);
-    writer.key("From").text(answer.from);
-    writer.key("ID").unsigned(answer.id);
-    writer.key("LTime").unsigned(answer.time);
-    writer.key("Payload").octets_or_nil(answer.payload);
+    writer.key("From").string(response.from);
+    writer.key("ID").unsigned(response.id);
+    writer.key("LTime").unsigned(response.time);
+    writer.key("Payload").bytes_or_nil(response.payload);
 }
 
 fn read_relay(mut reader: Reader<'_>) -> Result<Relay<'_>, MessageError> {
     read_map!(reader {
         b"DestAddr" => destination = {
             read_map!(reader {
-                b"IP" => address = reader.octets()?,
+                b"IP" => address = reader.bytes()?,
                 b"Port" => port = reader.unsigned()?,
             });
             (address, port)
         },
-        b"DestName" => node = reader.text()?,
+        b"DestName" => node = reader.string()?,
     });
     let (address, port) = destination;
     Ok(Relay {
         address: socket_address(address, port)?,
         node,
-        inner: reader.rest(),
+        inner: reader.remaining(),
     })
 }
 
@@ -343,8 +343,8 @@ fn write_relay(relay: &Relay<'_>, mut writer: Writer<'_>) {
     writer.key("DestAddr").map(3);
     writer.key("IP").ip(relay.address.ip());
     writer.key("Port").unsigned(relay.address.port());
-    writer.key("Zone").text("");
-    writer.key("DestName").text(relay.node);
+    writer.key("Zone").string("");
+    writer.key("DestName").string(relay.node);
     writer.raw(relay.inner);
 }
 
@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_with_an_empty_filter_is_refused() {
+    fn empty_filter_is_rejected() {
         let read = |list: &[u8]| read_filters(&mut Reader::new(list)).map(|filters| filters.len());
         assert_eq!(read(b"\x91\xa1\x01"), Ok(1));
         assert_eq!(read(b"\x91\xa0"), Err(MessageError::Field("empty filter")));

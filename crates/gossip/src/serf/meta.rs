@@ -5,10 +5,10 @@ use std::time::Duration;
 use herald_base::msgpack::{ReadError, Reader, Writer};
 
 use super::Tags;
-use crate::wire::META_OCTETS_MAX;
+use crate::wire::MAX_META_BYTES;
 
 /// The byte before the map. Any other meta is the single `role` tag of very old peers.
-const MAP: u8 = 0xff;
+const MAGIC_BYTE: u8 = 0xff;
 
 /// Decodes a node's tags. Empty meta means no tags.
 ///
@@ -18,15 +18,15 @@ pub fn decode(meta: &[u8]) -> Result<Tags, ReadError> {
     let Some((first, map)) = meta.split_first() else {
         return Ok(Tags::new());
     };
-    if *first != MAP {
-        let role = std::str::from_utf8(meta).map_err(|_| ReadError::Text)?;
+    if *first != MAGIC_BYTE {
+        let role = std::str::from_utf8(meta).map_err(|_| ReadError::Utf8)?;
         return Ok(Tags::from([("role".to_owned(), role.to_owned())]));
     }
     let mut reader = Reader::new(map);
     let mut tags = Tags::new();
     for _ in 0..reader.map()? {
-        let key = reader.text()?.to_owned();
-        tags.insert(key, reader.text()?.to_owned());
+        let key = reader.string()?.to_owned();
+        tags.insert(key, reader.string()?.to_owned());
     }
     Ok(tags)
 }
@@ -34,11 +34,11 @@ pub fn decode(meta: &[u8]) -> Result<Tags, ReadError> {
 /// Encodes tags as node meta.
 ///
 /// # Errors
-/// Returns the encoded size if it exceeds [`META_OCTETS_MAX`].
+/// Returns the encoded size if it exceeds [`MAX_META_BYTES`].
 pub(super) fn encode(tags: &Tags) -> Result<Vec<u8>, usize> {
-    let mut meta = vec![MAP];
+    let mut meta = vec![MAGIC_BYTE];
     write(tags, &mut Writer::old(&mut meta));
-    if meta.len() > META_OCTETS_MAX {
+    if meta.len() > MAX_META_BYTES {
         return Err(meta.len());
     }
     Ok(meta)
@@ -49,10 +49,11 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
     let mut rest = tags.get("rc_tm")?.as_str();
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
-        let digits = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-        let (number, behind) = rest.split_at_checked(digits)?;
-        let end = behind.find(|letter: char| letter.is_ascii_digit() || letter == '.');
-        let (unit, next) = behind.split_at_checked(end.unwrap_or(behind.len()))?;
+        let digits =
+            rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
+        let (number, after) = rest.split_at_checked(digits)?;
+        let end = after.find(|character: char| character.is_ascii_digit() || character == '.');
+        let (unit, next) = after.split_at_checked(end.unwrap_or(after.len()))?;
         let unit = match unit {
             "h" => 3_600.0,
             "m" => 60.0,
@@ -73,7 +74,7 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
 pub(super) fn write(tags: &Tags, writer: &mut Writer<'_>) {
     writer.map(tags.len());
     for (key, value) in tags {
-        writer.key(key).text(value);
+        writer.key(key).string(value);
     }
 }
 
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_travel_as_a_marked_map() {
+    fn tags_encode_as_magic_byte_and_map() {
         let k = tags(&[("k", "v")]);
         assert_eq!(encode(&k).unwrap(), b"\xff\x81\xa1k\xa1v");
         assert_eq!(decode(b"\xff\x81\xa1k\xa1v"), Ok(k));
@@ -99,12 +100,12 @@ mod tests {
     }
 
     #[test]
-    fn meta_without_the_mark_is_a_role() {
+    fn meta_without_magic_byte_is_a_role() {
         assert_eq!(decode(b"web"), Ok(tags(&[("role", "web")])));
     }
 
     #[test]
-    fn broken_tags_are_refused() {
+    fn malformed_tags_are_rejected() {
         for meta in [
             b"\xff".as_slice(),
             b"\xff\x81",
@@ -118,11 +119,11 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_want_to_be_forgotten_soon() {
-        let wanted = |text| reconnect_timeout(&tags(&[("rc_tm", text)]));
-        assert_eq!(wanted("1h30m0s"), Some(Duration::from_secs(5_400)));
-        assert_eq!(wanted("1.5s"), Some(Duration::from_millis(1_500)));
-        assert_eq!(wanted("15ms"), Some(Duration::from_millis(15)));
+    fn parses_reconnect_timeout_tag() {
+        let parse_timeout = |text| reconnect_timeout(&tags(&[("rc_tm", text)]));
+        assert_eq!(parse_timeout("1h30m0s"), Some(Duration::from_secs(5_400)));
+        assert_eq!(parse_timeout("1.5s"), Some(Duration::from_millis(1_500)));
+        assert_eq!(parse_timeout("15ms"), Some(Duration::from_millis(15)));
         for text in [
             "",
             "0s",
@@ -134,13 +135,13 @@ mod tests {
             "s1",
             "99999999999999999999999h",
         ] {
-            assert_eq!(wanted(text), None, "{text}");
+            assert_eq!(parse_timeout(text), None, "{text}");
         }
         assert_eq!(reconnect_timeout(&Tags::new()), None);
     }
 
     #[test]
-    fn tags_of_512_octets_fit_and_one_more_does_not() {
+    fn tags_of_512_bytes_fit_and_one_more_does_not() {
         let fits = tags(&[("k", &"v".repeat(512 - 2 - 2 - 3))]);
         assert_eq!(encode(&fits).unwrap().len(), 512);
         let long = tags(&[("k", &"v".repeat(512 - 2 - 2 - 2))]);

@@ -2,27 +2,27 @@
 //! time, user events, queries and coordinates.
 //!
 //! This layer is pure, like [`super::swim`], which it owns and acts as the delegate of. [`Serf`]
-//! takes inputs and forwards the SWIM ones to `swim`, whose events go to the `Layer`. The modules
+//! takes inputs and forwards the SWIM ones to `swim`, whose events go to the `SerfLayer`. The modules
 //! `message`, `state`, `meta` and `internal` are codecs. `members`, `intents`, `event` and `query`
-//! hold state. `membership` and `talk` contain the logic.
+//! hold state. `membership` and `messaging` contain the logic.
 //!
 //! **Invariant**: all state is bounded, whatever other members send.
 
 mod clock;
 mod config;
 mod event;
-mod former;
+mod former_members;
 mod intents;
 mod internal;
 mod layer;
 mod members;
 mod membership;
 mod message;
+mod messaging;
 pub mod meta;
 mod model;
 mod query;
 mod state;
-mod talk;
 #[cfg(test)]
 mod tests;
 
@@ -30,13 +30,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use super::node::Tags;
-pub use super::notice::{Change, KeyOperation, LamportTime, Memory, Notice, QueryId, UserEvent};
-pub use config::Config;
-pub use internal::KeyAnswerError;
-pub use model::{Input, KeyAnswer, Outcome, Own, Query, SavedMember, SavedState, SerfError};
+pub use super::notice::{
+    KeyOperation, LamportTime, MemberChange, Notice, QueryId, SnapshotRecord, UserEvent,
+};
+pub use config::SerfConfig;
+pub use internal::KeyResponseError;
+pub use model::{
+    Input, KeyResponse, LocalNode, Outcome, Query, SavedMember, SavedState, SerfError,
+};
 
-use self::layer::Layer;
-use self::members::Record;
+use self::layer::SerfLayer;
+use self::members::MemberRecord;
 use super::actions::{Actions, Time};
 use super::admission::Admission;
 use super::coordinate::Coordinate;
@@ -49,7 +53,7 @@ use herald_types::{Member, MemberStatus};
 #[debug("Serf")]
 pub struct Serf {
     swim: Swim,
-    layer: Layer,
+    layer: SerfLayer,
 }
 
 impl Serf {
@@ -58,11 +62,11 @@ impl Serf {
     /// # Errors
     /// The tags are too long.
     pub fn new(
-        config: Config,
-        swim: swim::Config,
-        own: Own,
+        config: SerfConfig,
+        swim: swim::SwimConfig,
+        own: LocalNode,
         admission: Arc<dyn Admission>,
-        remembered: &SavedState,
+        saved_state: &SavedState,
         seed: u64,
         now: Time,
     ) -> Result<Self, SerfError> {
@@ -73,7 +77,7 @@ impl Serf {
             meta,
             versions: Versions::OWN,
         };
-        let layer = Layer::new(config, &swim, &node, admission, remembered, seed, now);
+        let layer = SerfLayer::new(config, &swim, &node, admission, saved_state, seed, now);
         // Each layer has its own random generator, so neither affects the other's sequence.
         let swim = Swim::new(swim, node, seed.rotate_left(32), now);
         Ok(Self { swim, layer })
@@ -106,55 +110,56 @@ impl Serf {
         input: Input<'_>,
         actions: &mut Actions,
     ) -> Result<Outcome, SerfError> {
-        let outcome = self.take(now, input, actions);
+        let outcome = self.dispatch(now, input, actions);
         self.advance_leave(now, actions);
         // The layer runs as SWIM's delegate and cannot call back into it, so it queues these calls.
-        while let Some(name) = self.layer.forgotten.pop() {
+        while let Some(name) = self.layer.to_forget.pop() {
             self.swim.forget(&name);
         }
-        while let Some(name) = self.layer.challenged.pop() {
-            let asked = self.below(now, swim::Input::Challenge { node: &name }, actions);
-            debug_assert!(asked.is_ok(), "only a push/pull can be rejected");
+        while let Some(name) = self.layer.to_challenge.pop() {
+            let result = self.handle_swim(now, swim::Input::Challenge { node: &name }, actions);
+            debug_assert!(result.is_ok(), "only a push/pull can be rejected");
         }
-        self.layer.settle(actions);
+        self.layer.finish_input(actions);
         outcome
     }
 
-    fn take(
+    fn dispatch(
         &mut self,
         now: Time,
         input: Input<'_>,
         actions: &mut Actions,
     ) -> Result<Outcome, SerfError> {
         match input {
-            Input::Swim(input) => self.below(now, input, actions)?,
-            Input::Exchanged {
+            Input::Swim(input) => self.handle_swim(now, input, actions)?,
+            Input::PushPull {
                 from,
                 remote,
                 ignore_old,
-            } => self.exchanged(now, from, remote, ignore_old, actions)?,
+            } => self.handle_push_pull(now, from, remote, ignore_old, actions)?,
             Input::Tick => {
-                self.below(now, swim::Input::Tick, actions)?;
+                self.handle_swim(now, swim::Input::Tick, actions)?;
                 self.layer.tick(now, actions);
             }
             Input::SetTags(tags) => self.set_tags(now, &tags, actions)?,
-            Input::Fire {
+            Input::FireEvent {
                 name,
                 payload,
                 coalesce,
             } => {
-                let time = self.layer.fire(&name, &payload, coalesce, actions)?;
-                return Ok(Outcome::Fired(time));
+                let time = self.layer.fire_event(&name, &payload, coalesce, actions)?;
+                return Ok(Outcome::EventFired(time));
             }
             Input::Query(query) => {
-                let query = self.layer.ask(now, &query, actions)?;
-                return Ok(Outcome::Asked(query));
+                let query = self.layer.send_query(now, &query, actions)?;
+                return Ok(Outcome::QuerySent(query));
             }
-            Input::AnswerKeys { query, answer } => {
-                self.layer.answer_keys(now, query, answer, actions);
+            Input::RespondToKeyQuery { query, response } => {
+                self.layer
+                    .respond_to_key_query(now, query, response, actions);
             }
             Input::Leave if self.swim.is_displaced() => self.layer.leave_silently(actions)?,
-            Input::Leave => self.layer.begin_leave(now, actions)?,
+            Input::Leave => self.layer.start_leave(now, actions)?,
             Input::ForceLeave { node, prune } => {
                 self.layer.force_leave(now, &node, prune, actions)?;
             }
@@ -162,7 +167,7 @@ impl Serf {
         Ok(Outcome::Done)
     }
 
-    fn below(
+    fn handle_swim(
         &mut self,
         now: Time,
         input: swim::Input<'_>,
@@ -171,7 +176,7 @@ impl Serf {
         Ok(self.swim.handle(now, input, &mut self.layer, actions)?)
     }
 
-    fn exchanged(
+    fn handle_push_pull(
         &mut self,
         now: Time,
         from: std::net::SocketAddr,
@@ -181,32 +186,32 @@ impl Serf {
     ) -> Result<(), SerfError> {
         let join = remote.join;
         self.layer.ignore_old = ignore_old;
-        let taken = self.below(now, swim::Input::Exchange { from, remote }, actions);
+        let merged = self.handle_swim(now, swim::Input::PushPull { from, remote }, actions);
         self.layer.ignore_old = false;
-        taken?;
+        merged?;
         // Peers may remember that a node with this name left. Every push/pull carries the join, so
         // a new intent is needed only if a peer may know of a later leave.
-        if join && self.layer.is_unsaid() {
-            self.layer.declare_join();
+        if join && self.layer.needs_join_intent() {
+            self.layer.broadcast_join();
         }
         Ok(())
     }
 
     fn set_tags(&mut self, now: Time, tags: &Tags, actions: &mut Actions) -> Result<(), SerfError> {
-        self.layer.ensure_staying()?;
+        self.layer.ensure_not_leaving()?;
         let meta = encode_tags(tags)?;
-        self.below(now, swim::Input::Update { meta }, actions)?;
-        self.layer.updated(self.swim.own(), actions);
+        self.handle_swim(now, swim::Input::Update { meta }, actions)?;
+        self.layer.on_updated(self.swim.own(), actions);
         Ok(())
     }
 
     /// Advances a graceful leave: broadcast the intent, then the SWIM departure, then wait for both
     /// to propagate.
     fn advance_leave(&mut self, now: Time, actions: &mut Actions) {
-        if self.layer.is_intent_told(now) {
-            self.layer.begin_departure(now);
-            let gone = self.below(now, swim::Input::Leave, actions);
-            gone.expect("only a push/pull can be rejected");
+        if self.layer.is_intent_broadcast_done(now) {
+            self.layer.start_departure(now);
+            let left = self.handle_swim(now, swim::Input::Leave, actions);
+            left.expect("only a push/pull can be rejected");
         }
         self.layer.advance_departure(now, actions);
     }
@@ -228,8 +233,8 @@ impl Serf {
 
     /// Appends the local side of a push/pull to `out`. If `offer` is false, it reveals nothing
     /// about this node, as in a pre-join inspection.
-    pub fn write_exchange(&mut self, join: bool, offer: bool, out: &mut Vec<u8>) {
-        self.swim.write_exchange(join, offer, &mut self.layer, out);
+    pub fn write_push_pull(&mut self, join: bool, offer: bool, out: &mut Vec<u8>) {
+        self.swim.write_push_pull(join, offer, &mut self.layer, out);
     }
 
     /// Checks whether the remote side of a push/pull may be merged.
@@ -237,24 +242,28 @@ impl Serf {
     /// # Errors
     /// A remote node has incompatible protocol versions, or the peer is joining and is not
     /// admitted.
-    pub fn validate_exchange(&mut self, remote: &PushPull<'_>) -> Result<(), SerfError> {
-        Ok(self.swim.validate_exchange(remote, &mut self.layer)?)
+    pub fn validate_push_pull(&mut self, remote: &PushPull<'_>) -> Result<(), SerfError> {
+        Ok(self.swim.validate_push_pull(remote, &mut self.layer)?)
     }
 
     /// Returns all members, including this node, sorted by name.
     pub fn members(&self) -> Vec<Member> {
-        self.layer.members.iter().map(Record::member).collect()
+        self.layer
+            .members
+            .iter()
+            .map(MemberRecord::to_member)
+            .collect()
     }
 
     /// Returns a counter that increases whenever [`Serf::members`] changes. That includes a member
-    /// starting to leave, which has no [`Change`].
+    /// starting to leave, which has no [`MemberChange`].
     pub fn members_version(&self) -> u64 {
         self.layer.members.version()
     }
 
     /// Returns this node's coordinate.
     pub fn coordinate(&self) -> Coordinate {
-        self.layer.locator.own()
+        self.layer.vivaldi.own()
     }
 
     /// Returns the coordinate from a member's last ack, or the local coordinate for this node's
@@ -263,17 +272,17 @@ impl Serf {
         if name == self.layer.name.as_ref() {
             return Some(self.coordinate());
         }
-        self.layer.locator.of(name)
+        self.layer.vivaldi.peer_coordinate(name)
     }
 
     /// Returns statistics for operators: `members`, `failed`, `left`, `health_score`,
     /// `member_time`, `event_time`, `query_time`, `intent_queue`, `event_queue`, `query_queue` and
     /// `coordinate_resets`. The pool adds `encrypted`.
-    pub fn figures(&self) -> Vec<(&'static str, u64)> {
+    pub fn stats(&self) -> Vec<(&'static str, u64)> {
         let layer = &self.layer;
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
         let [member_time, event_time, query_time] = self.clocks().map(|(_, time)| time);
-        let [intents, events, queries] = self.queues().map(|(_, length)| count(length));
+        let [intents, events, queries] = self.queue_lengths().map(|(_, length)| count(length));
         vec![
             ("members", count(layer.members.len())),
             ("failed", count(layer.members.count(MemberStatus::Failed))),
@@ -300,7 +309,7 @@ impl Serf {
     }
 
     /// Returns the name and length of each broadcast queue.
-    pub fn queues(&self) -> [(&'static str, usize); 3] {
+    pub fn queue_lengths(&self) -> [(&'static str, usize); 3] {
         let layer = &self.layer;
         [
             ("intent", layer.intent_queue.len()),
@@ -311,11 +320,11 @@ impl Serf {
 
     /// Returns how often this node's coordinate was reset.
     pub fn coordinate_resets(&self) -> u64 {
-        self.layer.locator.resets()
+        self.layer.vivaldi.resets()
     }
 }
 
 fn encode_tags(tags: &Tags) -> Result<Arc<[u8]>, SerfError> {
-    let meta = meta::encode(tags).map_err(|octets| SerfError::Tags { octets })?;
+    let meta = meta::encode(tags).map_err(|bytes| SerfError::TagsTooLarge { bytes })?;
     Ok(meta.into())
 }

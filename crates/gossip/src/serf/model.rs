@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{LamportTime, QueryId, Tags};
-use crate::swim::{self, InputError, Name};
+use crate::swim::{self, Name, SwimError};
 use crate::wire::PushPull;
 
 /// One member's response to a keyring query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyAnswer {
+pub struct KeyResponse {
     /// Whether the operation succeeded.
-    pub done: bool,
+    pub success: bool,
     /// An error or informational message.
     pub message: String,
     /// Installed keys in base64, in the order of the keyring; only for a list.
@@ -45,7 +45,7 @@ pub enum Input<'a> {
     /// Push/pulls, ticks, updates and leaves also concern serf, so they have their own variants.
     Swim(swim::Input<'a>),
     /// The remote side of a push/pull, whichever side started it.
-    Exchanged {
+    PushPull {
         /// The peer's address.
         from: SocketAddr,
         /// The peer's state.
@@ -58,7 +58,7 @@ pub enum Input<'a> {
     /// Replace this node's tags.
     SetTags(Tags),
     /// Broadcast a user event.
-    Fire {
+    FireEvent {
         /// The event's name.
         name: String,
         /// The event's payload.
@@ -66,14 +66,14 @@ pub enum Input<'a> {
         /// Whether a newer event with the same name supersedes this one.
         coalesce: bool,
     },
-    /// Query all members. Responses arrive as [`Notice::Answer`](super::Notice::Answer).
+    /// Query all members. Responses arrive as [`Notice::QueryResponse`](super::Notice::QueryResponse).
     Query(Query),
-    /// This node's response to [`Notice::Keys`](super::Notice::Keys).
-    AnswerKeys {
+    /// This node's response to [`Notice::KeyRequest`](super::Notice::KeyRequest).
+    RespondToKeyQuery {
         /// The query to respond to.
         query: QueryId,
         /// The response.
-        answer: KeyAnswer,
+        response: KeyResponse,
     },
     /// Leave the pool gracefully. Completes with [`Notice::LeftPool`](super::Notice::LeftPool).
     Leave,
@@ -92,9 +92,9 @@ pub enum Outcome {
     /// The input has no result.
     Done,
     /// The event was sent with this Lamport time.
-    Fired(LamportTime),
+    EventFired(LamportTime),
     /// The query was sent.
-    Asked(QueryId),
+    QuerySent(QueryId),
 }
 
 /// Why an input had no effect.
@@ -102,25 +102,25 @@ pub enum Outcome {
 pub enum SerfError {
     /// The remote side of a push/pull was rejected.
     #[error(transparent)]
-    Exchange(#[from] InputError),
+    Exchange(#[from] SwimError),
     /// The encoded tags are too large.
-    #[error("encoded tags have {octets} octets, at most 512 are allowed")]
-    Tags {
+    #[error("encoded tags have {bytes} octets, at most 512 are allowed")]
+    TagsTooLarge {
         /// Their encoded size in bytes.
-        octets: usize,
+        bytes: usize,
     },
     /// An event is too large.
     #[error("user event exceeds configured limit of 512 bytes {0} encoding")]
-    Event(&'static str),
+    EventTooLarge(&'static str),
     /// A query is too large.
     #[error("query exceeds limit of 1024 bytes")]
-    Query,
+    QueryTooLarge,
     /// No member has that name.
     #[error("no node found with name {0:?}")]
-    Unknown(String),
+    UnknownMember(String),
     /// Too many local queries are in flight.
     #[error("this node already has {limit} queries in flight")]
-    Queries {
+    TooManyQueries {
         /// The maximum number.
         limit: usize,
     },
@@ -131,7 +131,7 @@ pub enum SerfError {
 
 /// This node's identity in its pool.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct LocalNode {
     /// Name in the pool.
     pub name: Name,
     /// The advertised address.

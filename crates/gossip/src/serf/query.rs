@@ -8,7 +8,7 @@ use std::time::Duration;
 use herald_base::msgpack::{Reader, Writer, read_map};
 use herald_types::Pattern;
 
-use super::clock::Clock;
+use super::clock::LamportClock;
 use super::message::MessageError;
 use super::{LamportTime, QueryId, Tags};
 use crate::actions::Time;
@@ -17,19 +17,19 @@ use crate::swim::Name;
 /// Number of Lamport times whose queries are retained. Older queries are dropped.
 const SLOTS: u64 = 512;
 /// Maximum number of distinct queries per Lamport time. Further ones are dropped.
-const EACH_TIME_MAX: usize = 1_024;
+const MAX_QUERIES_PER_SLOT: usize = 1_024;
 /// The type bytes of filters.
 const FILTER_NODES: u8 = 0;
 const FILTER_TAG: u8 = 1;
 /// Limits on the number of filters per query, and below on an expression's length and compiled
 /// size. A query that exceeds them matches no node, so that one packet cannot keep the pool busy.
-const FILTERS_MAX: usize = 16;
-const EXPRESSION_OCTETS_MAX: usize = 1_024;
-const COMPILED_OCTETS_MAX: usize = 1 << 16;
+const MAX_FILTERS: usize = 16;
+const MAX_EXPRESSION_BYTES: usize = 1_024;
+const MAX_COMPILED_BYTES: usize = 1 << 16;
 /// Maximum number of inbound queries awaiting this node's response.
-const PENDING_MAX: usize = 64;
+const MAX_INBOUND_QUERIES: usize = 64;
 /// Maximum number of outbound queries in flight.
-pub(super) const ASKED_MAX: usize = 128;
+pub(super) const MAX_OUTBOUND_QUERIES: usize = 128;
 
 /// Recently seen queries, for deduplication.
 #[derive(Debug)]
@@ -37,41 +37,41 @@ pub(super) struct RecentQueries {
     /// Sorted by time, and no older than [`SLOTS`].
     slots: VecDeque<(LamportTime, BTreeSet<u32>)>,
     /// Queries before this time are ignored.
-    minimum: LamportTime,
+    min_time: LamportTime,
 }
 
 impl RecentQueries {
-    pub(super) fn new(minimum: LamportTime) -> Self {
+    pub(super) fn new(min_time: LamportTime) -> Self {
         let slots = VecDeque::new();
-        Self { slots, minimum }
+        Self { slots, min_time }
     }
 
     /// Records a query that `clock` has witnessed. Returns whether it is new.
-    pub(super) fn take(&mut self, clock: Clock, query: QueryId) -> bool {
+    pub(super) fn insert(&mut self, clock: LamportClock, query: QueryId) -> bool {
         let oldest = clock.time().saturating_sub(SLOTS);
         while self.slots.front().is_some_and(|slot| slot.0 < oldest) {
             self.slots.pop_front();
         }
-        if query.time < self.minimum || query.time < oldest {
+        if query.time < self.min_time || query.time < oldest {
             return false;
         }
-        let place = match self.slots.binary_search_by_key(&query.time, |slot| slot.0) {
-            Ok(place) => place,
-            Err(place) => {
-                self.slots.insert(place, (query.time, BTreeSet::new()));
-                place
+        let index = match self.slots.binary_search_by_key(&query.time, |slot| slot.0) {
+            Ok(index) => index,
+            Err(index) => {
+                self.slots.insert(index, (query.time, BTreeSet::new()));
+                index
             }
         };
         self.slots
-            .get_mut(place)
-            .is_some_and(|(_, heard)| heard.len() < EACH_TIME_MAX && heard.insert(query.id))
+            .get_mut(index)
+            .is_some_and(|(_, seen)| seen.len() < MAX_QUERIES_PER_SLOT && seen.insert(query.id))
     }
 }
 
 /// Whether a query's filters match this node. A malformed filter matches no node.
-pub(super) fn is_asked(filters: &[&[u8]], own: &str, tags: &Tags) -> bool {
+pub(super) fn filters_match(filters: &[&[u8]], own: &str, tags: &Tags) -> bool {
     let mut all = filters.iter();
-    filters.len() <= FILTERS_MAX && all.all(|filter| matches(filter, own, tags).unwrap_or(false))
+    filters.len() <= MAX_FILTERS && all.all(|filter| matches(filter, own, tags).unwrap_or(false))
 }
 
 fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> {
@@ -81,21 +81,21 @@ fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> 
         FILTER_NODES => {
             let mut named = false;
             for _ in 0..reader.array()? {
-                named |= reader.octets()? == own.as_bytes();
+                named |= reader.bytes()? == own.as_bytes();
             }
             Ok(named)
         }
         FILTER_TAG => {
             read_map!(reader {
-                b"Tag" => tag = reader.text()?,
-                b"Expr" => expression = reader.text()?,
+                b"Tag" => tag = reader.string()?,
+                b"Expr" => expression = reader.string()?,
             });
-            if expression.len() > EXPRESSION_OCTETS_MAX {
+            if expression.len() > MAX_EXPRESSION_BYTES {
                 return Err(MessageError::Field("expression of a filter"));
             }
             let value = tags.get(tag).map_or("", String::as_str);
             // Matching is linear in the value's length, and the compiled size is bounded.
-            let expression = Pattern::with_limit(expression, COMPILED_OCTETS_MAX)
+            let expression = Pattern::with_limit(expression, MAX_COMPILED_BYTES)
                 .map_err(|_| MessageError::Field("expression of a filter"))?;
             Ok(expression.is_match(value))
         }
@@ -109,14 +109,14 @@ pub(super) fn nodes_filter(nodes: &[String]) -> Vec<u8> {
     let mut writer = Writer::old(&mut filter);
     writer.array(nodes.len());
     for node in nodes {
-        writer.text(node);
+        writer.string(node);
     }
     filter
 }
 
 /// Where to send the response to a query, and until when.
 #[derive(Clone, Debug)]
-pub(super) struct Asker {
+pub(super) struct QueryOrigin {
     /// `None` if this node sent the query.
     pub(super) address: Option<SocketAddr>,
     pub(super) name: Box<str>,
@@ -127,79 +127,79 @@ pub(super) struct Asker {
 /// Inbound queries that await a response from the rest of the agent. The oldest is evicted when
 /// full.
 #[derive(Debug, Default)]
-pub(super) struct InboundQueries(VecDeque<(QueryId, Asker)>);
+pub(super) struct InboundQueries(VecDeque<(QueryId, QueryOrigin)>);
 
 impl InboundQueries {
-    pub(super) fn push(&mut self, query: QueryId, asker: Asker) {
-        if self.0.len() >= PENDING_MAX {
+    pub(super) fn push(&mut self, query: QueryId, origin: QueryOrigin) {
+        if self.0.len() >= MAX_INBOUND_QUERIES {
             self.0.pop_front();
         }
-        self.0.push_back((query, asker));
+        self.0.push_back((query, origin));
     }
 
     /// Removes a query and returns its sender, unless its deadline has passed.
-    pub(super) fn take(&mut self, query: QueryId, now: Time) -> Option<Asker> {
-        self.0.retain(|(_, asker)| now <= asker.deadline);
-        let place = self.0.iter().position(|(known, _)| *known == query)?;
-        self.0.remove(place).map(|(_, asker)| asker)
+    pub(super) fn take(&mut self, query: QueryId, now: Time) -> Option<QueryOrigin> {
+        self.0.retain(|(_, origin)| now <= origin.deadline);
+        let index = self.0.iter().position(|(known, _)| *known == query)?;
+        self.0.remove(index).map(|(_, origin)| origin)
     }
 }
 
 /// An outbound query and the nodes that have responded to it.
 #[derive(Debug)]
-struct Question {
+struct PendingQuery {
     deadline: Time,
     acknowledged: BTreeSet<Name>,
-    answered: BTreeSet<Name>,
+    responded: BTreeSet<Name>,
 }
 
 /// Outbound queries that are awaiting responses.
 #[derive(Debug, Default)]
-pub(super) struct OwnQueries(BTreeMap<QueryId, Question>);
+pub(super) struct OutboundQueries(BTreeMap<QueryId, PendingQuery>);
 
-impl OwnQueries {
+impl OutboundQueries {
     /// Whether another query may be started.
-    pub(super) fn has_room(&self) -> bool {
-        self.0.len() < ASKED_MAX
+    pub(super) fn has_capacity(&self) -> bool {
+        self.0.len() < MAX_OUTBOUND_QUERIES
     }
 
-    pub(super) fn begin(&mut self, query: QueryId, deadline: Time) {
-        let question = Question {
+    pub(super) fn start(&mut self, query: QueryId, deadline: Time) {
+        let pending = PendingQuery {
             deadline,
             acknowledged: BTreeSet::new(),
-            answered: BTreeSet::new(),
+            responded: BTreeSet::new(),
         };
-        self.0.insert(query, question);
+        self.0.insert(query, pending);
     }
 
     /// Records a response or acknowledgement. Returns whether it is the first from `from`, on time,
-    /// and within the limit of `names_max` senders.
-    pub(super) fn take(
+    /// and within the limit of `max_names` senders.
+    pub(super) fn record_response(
         &mut self,
         query: QueryId,
         from: &Name,
         acknowledgement: bool,
         now: Time,
-        names_max: usize,
+        max_names: usize,
     ) -> bool {
-        let Some(question) = self.0.get_mut(&query) else {
+        let Some(pending) = self.0.get_mut(&query) else {
             return false;
         };
         let names = if acknowledgement {
-            &mut question.acknowledged
+            &mut pending.acknowledged
         } else {
-            &mut question.answered
+            &mut pending.responded
         };
-        now <= question.deadline && names.len() < names_max && names.insert(from.clone())
+        now <= pending.deadline && names.len() < max_names && names.insert(from.clone())
     }
 
     /// Returns the earliest deadline of any query.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.0.values().map(|question| question.deadline).min()
+        self.0.values().map(|pending| pending.deadline).min()
     }
 
     /// Removes and returns a query whose deadline has passed.
-    pub(super) fn take_over(&mut self, now: Time) -> Option<QueryId> {
+    pub(super) fn pop_expired(&mut self, now: Time) -> Option<QueryId> {
         let (&query, _) = self.0.iter().find(|(_, it)| it.deadline <= now)?;
         self.0.remove(&query).map(|_| query)
     }

@@ -4,7 +4,7 @@ use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
 use herald_types::MemberStatus;
 
 use super::LamportTime;
-use super::event::Events;
+use super::event::RecentEvents;
 use super::members::Members;
 use super::message::{self, MessageError};
 
@@ -13,7 +13,7 @@ type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
 
 /// A peer's serf state, borrowed from the push/pull.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct State<'a> {
+pub(super) struct PushPullState<'a> {
     pub(super) time: LamportTime,
     pub(super) event_time: LamportTime,
     pub(super) query_time: LamportTime,
@@ -24,16 +24,16 @@ pub(super) struct State<'a> {
     pub(super) events: Vec<TimedEvent<'a>>,
 }
 
-impl<'a> State<'a> {
+impl<'a> PushPullState<'a> {
     /// Decodes a state, including its type byte.
-    pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
-        let mut reader = message::body_of(octets, message::STATE)?;
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
+        let mut reader = message::body_reader(bytes, message::STATE)?;
         read_map!(reader {
             b"LTime" => time = reader.unsigned()?,
             b"EventLTime" => event_time = reader.unsigned()?,
             b"QueryLTime" => query_time = reader.unsigned()?,
             b"StatusLTimes" => statuses = read_statuses(&mut reader)?,
-            b"LeftMembers" => left = reader.list(Reader::text)?,
+            b"LeftMembers" => left = reader.list(Reader::string)?,
             b"Events" => events = read_events(&mut reader)?,
         });
         Ok(Self {
@@ -48,7 +48,7 @@ impl<'a> State<'a> {
 }
 
 fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTime)>, ReadError> {
-    let pairs = (0..reader.map()?).map(|_| Ok((reader.text()?, reader.unsigned()?)));
+    let pairs = (0..reader.map()?).map(|_| Ok((reader.string()?, reader.unsigned()?)));
     pairs.collect()
 }
 
@@ -59,13 +59,13 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
         let first = events.len();
         let mut time = 0;
         for _ in 0..reader.map()? {
-            match reader.octets()? {
+            match reader.bytes()? {
                 b"LTime" => time = reader.unsigned()?,
                 b"Events" => {
                     for _ in 0..reader.array()? {
                         read_map!(reader {
-                            b"Name" => name = reader.text()?,
-                            b"Payload" => payload = reader.octets()?,
+                            b"Name" => name = reader.string()?,
+                            b"Payload" => payload = reader.bytes()?,
                         });
                         events.push((0, name, payload));
                     }
@@ -86,12 +86,12 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
 pub(super) fn write(
     times: [LamportTime; 3],
     members: &Members,
-    events: &Events,
+    events: &RecentEvents,
     out: &mut Vec<u8>,
 ) {
     let [time, event_time, query_time] = times;
-    let of = |status| members.iter().filter(move |record| record.status == status);
-    let mut writer = message::begin(message::STATE, out);
+    let with_status = |status| members.iter().filter(move |record| record.status == status);
+    let mut writer = message::body_writer(message::STATE, out);
     writer.map(6);
     writer.key("EventLTime").unsigned(event_time);
     write_events(events, writer.key("Events"));
@@ -99,8 +99,8 @@ pub(super) fn write(
     writer
         .key("LeftMembers")
         .array(members.count(MemberStatus::Left));
-    for record in of(MemberStatus::Left) {
-        writer.text(&record.name);
+    for record in with_status(MemberStatus::Left) {
+        writer.string(&record.name);
     }
     writer.key("QueryLTime").unsigned(query_time);
     writer
@@ -114,15 +114,15 @@ pub(super) fn write(
 }
 
 /// Writes only the non-empty slots. Peers accept that as well as all 512.
-fn write_events(events: &Events, writer: &mut Writer<'_>) {
+fn write_events(events: &RecentEvents, writer: &mut Writer<'_>) {
     writer.array_or_nil(events.slots().len());
     for slot in events.slots() {
         writer.map(2);
         writer.key("Events").array(slot.events.len());
         for (name, payload) in &slot.events {
             writer.map(2);
-            writer.key("Name").text(name);
-            writer.key("Payload").octets_or_nil(payload);
+            writer.key("Name").string(name);
+            writer.key("Payload").bytes_or_nil(payload);
         }
         writer.key("LTime").unsigned(slot.time);
     }

@@ -8,9 +8,9 @@ use herald_base::document::keys;
 keys! {
     /// Timing and limits of a pool.
     #[derive(Clone, Debug, PartialEq)]
-    pub struct Config {
+    pub struct SwimConfig {
         /// Timeout for all I/O on one stream. LAN 10 s, WAN 30 s.
-        stream_deadline: Duration = Duration::from_secs(10),
+        stream_timeout: Duration = Duration::from_secs(10),
         /// Number of nodes asked to send an indirect ping.
         indirect_checks: usize = 3,
         /// How many times the agent sends each broadcast, per decimal digit of the number of
@@ -29,16 +29,16 @@ keys! {
         push_pull_interval: Duration = Duration::from_secs(30),
         /// Interval between probes of other members.
         probe_interval: Duration = Duration::from_secs(1)
-            => span("gossip_lan.probe_interval|gossip_wan.probe_interval", INTERVALS)
-                .shown_as("Gossip*ProbeInterval", time),
+            => duration_within("gossip_lan.probe_interval|gossip_wan.probe_interval", INTERVAL_RANGE)
+                .shown_as("Gossip*ProbeInterval", as_go_duration),
         /// How long the agent waits for a probe's ack before it asks other members to try.
         probe_timeout: Duration = Duration::from_millis(500)
-            => span("gossip_lan.probe_timeout|gossip_wan.probe_timeout", INTERVALS)
-                .shown_as("Gossip*ProbeTimeout", time),
+            => duration_within("gossip_lan.probe_timeout|gossip_wan.probe_timeout", INTERVAL_RANGE)
+                .shown_as("Gossip*ProbeTimeout", as_go_duration),
         /// Interval between gossip rounds.
         gossip_interval: Duration = Duration::from_millis(200)
-            => span("gossip_lan.gossip_interval|gossip_wan.gossip_interval", INTERVALS)
-                .shown_as("Gossip*GossipInterval", time),
+            => duration_within("gossip_lan.gossip_interval|gossip_wan.gossip_interval", INTERVAL_RANGE)
+                .shown_as("Gossip*GossipInterval", as_go_duration),
         /// Number of members that each gossip round is sent to.
         gossip_nodes: usize = 3
             => integer("gossip_lan.gossip_nodes|gossip_wan.gossip_nodes", 1..=1_000)
@@ -46,16 +46,17 @@ keys! {
         /// How long a dead node still receives gossip. LAN 30 s, WAN 60 s.
         gossip_to_the_dead: Duration = Duration::from_secs(30),
         /// Maximum packet payload in bytes, after subtracting the overhead of label and encryption.
-        packet_octets_max: usize = 1_400,
+        max_packet_bytes: usize = 1_400,
         /// Maximum number of known nodes, including dead ones.
-        nodes_max: usize = 65_536,
+        max_nodes: usize = 65_536,
     }
 }
 
 /// The valid range of the probe and gossip timers.
-const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(3_600);
+const INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_millis(10)..=Duration::from_secs(3_600);
 
-impl Config {
+impl SwimConfig {
     /// Returns the timing for a LAN pool, which is the default.
     pub fn lan() -> Self {
         Self::default()
@@ -64,7 +65,7 @@ impl Config {
     /// Returns the timing for a WAN pool.
     pub fn wan() -> Self {
         Self {
-            stream_deadline: Duration::from_secs(30),
+            stream_timeout: Duration::from_secs(30),
             suspicion_multiplier: 6,
             push_pull_interval: Duration::from_secs(60),
             probe_interval: Duration::from_secs(5),
@@ -76,7 +77,7 @@ impl Config {
     }
 
     /// Returns how many times a broadcast is sent in a pool of `nodes`, including known dead ones.
-    pub fn transmits_max(&self, nodes: usize) -> u32 {
+    pub fn retransmit_limit(&self, nodes: usize) -> u32 {
         let count = nodes.saturating_add(1).max(2);
         let whole = count.ilog10();
         let digits = whole + u32::from(10_usize.checked_pow(whole) != Some(count));
@@ -85,7 +86,7 @@ impl Config {
 
     /// Returns the push/pull interval for a pool of `nodes`, or `None` if push/pulls are disabled.
     /// Their cost is linear in the pool size, so larger pools wait longer.
-    pub fn push_pull_every(&self, nodes: usize) -> Option<Duration> {
+    pub fn scaled_push_pull_interval(&self, nodes: usize) -> Option<Duration> {
         if self.push_pull_interval.is_zero() {
             return None;
         }
@@ -103,8 +104,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn broadcasts_are_sent_more_often_in_pools_with_more_digits() {
-        let config = Config::lan();
+    fn retransmit_limit_scales_with_log_of_pool_size() {
+        let config = SwimConfig::lan();
         for (nodes, times) in [
             (0, 4),
             (1, 4),
@@ -114,13 +115,13 @@ mod tests {
             (100, 12),
             (999, 12),
         ] {
-            assert_eq!(config.transmits_max(nodes), times, "{nodes} nodes");
+            assert_eq!(config.retransmit_limit(nodes), times, "{nodes} nodes");
         }
     }
 
     #[test]
     fn push_pulls_become_rarer_beyond_32_nodes() {
-        let config = Config::lan();
+        let config = SwimConfig::lan();
         for (nodes, seconds) in [
             (1, 30),
             (32, 30),
@@ -129,13 +130,13 @@ mod tests {
             (65, 90),
             (1_024, 180),
         ] {
-            let every = config.push_pull_every(nodes);
+            let every = config.scaled_push_pull_interval(nodes);
             assert_eq!(every, Some(Duration::from_secs(seconds)), "{nodes} nodes");
         }
-        let never = Config {
+        let never = SwimConfig {
             push_pull_interval: Duration::ZERO,
             ..config
         };
-        assert_eq!(never.push_pull_every(100), None);
+        assert_eq!(never.scaled_push_pull_interval(100), None);
     }
 }

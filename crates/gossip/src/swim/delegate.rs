@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Node, Room, State, Verdict};
+use super::{Node, PacketBudget, Reachability, SwimState};
 use crate::actions::{Actions, Time};
-use crate::admission::Refusal;
+use crate::admission::AdmissionError;
 
 /// An event about another node, for the layer above. Events are delivered in order. Changes that
 /// this node makes to itself raise none.
@@ -14,7 +14,7 @@ pub enum Event<'a> {
     /// A node that was unknown, dead or left is now alive.
     Joined(&'a Node),
     /// The fast prober has determined whether a node is reachable.
-    Verdict(&'a Verdict),
+    Reachability(&'a Reachability),
     /// A node died or left.
     Left(&'a Node),
     /// A live node's meta or address changed.
@@ -40,19 +40,19 @@ pub enum Event<'a> {
         /// The sender's address.
         from: SocketAddr,
         /// The message.
-        octets: &'a [u8],
+        bytes: &'a [u8],
     },
     /// Admission rejected a node.
-    Refused {
+    Rejected {
         /// The node's name.
         node: &'a str,
         /// The node's address.
         address: SocketAddr,
         /// Why it was rejected.
-        refusal: &'a Refusal,
+        reason: &'a AdmissionError,
     },
     /// This node's leave has used up its retransmits, or there is no live peer to tell.
-    LeaveSpread,
+    LeaveBroadcastDone,
 }
 
 /// The hooks through which SWIM calls the layer above.
@@ -61,40 +61,40 @@ pub trait Delegate {
     ///
     /// # Errors
     /// The reason why not. The message about the node is ignored.
-    fn may_enter(&mut self, node: &Node, state: State) -> Result<(), Refusal>;
+    fn check_node(&mut self, node: &Node, state: SwimState) -> Result<(), AdmissionError>;
 
     /// Checks whether the nodes on the other side of a join may share a pool with the local ones.
     ///
     /// # Errors
     /// The reason why not. The whole push/pull is ignored.
-    fn may_merge(&mut self, nodes: &[(Node, State)]) -> Result<(), Refusal>;
+    fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError>;
 
     /// Handles an event.
-    fn event(&mut self, now: Time, event: Event<'_>, actions: &mut Actions);
+    fn on_event(&mut self, now: Time, event: Event<'_>, actions: &mut Actions);
 
     /// Appends the payload of an ack.
     fn write_ack_payload(&mut self, out: &mut Vec<u8>);
 
     /// Piggybacks the upper layer's broadcasts in the remaining space of a packet. Each counts as
     /// one transmit, and is dropped at the retransmit limit.
-    fn ride_along(&mut self, room: &mut Room<'_>, transmits_max: u32);
+    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, retransmit_limit: u32);
 
     /// Appends the state of the layer above for a push/pull.
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>);
 
     /// Merges the state of the peer's upper layer, which is never empty.
-    fn merge_state(&mut self, now: Time, join: bool, octets: &[u8], actions: &mut Actions);
+    fn merge_state(&mut self, now: Time, join: bool, bytes: &[u8], actions: &mut Actions);
 }
 
 /// The context of one input: its time, the delegate, and the resulting actions.
-pub(super) struct Turn<'a> {
+pub(super) struct StepContext<'a> {
     pub(super) now: Time,
     pub(super) delegate: &'a mut dyn Delegate,
     pub(super) actions: &'a mut Actions,
 }
 
-impl Turn<'_> {
-    pub(super) fn event(&mut self, event: Event<'_>) {
-        self.delegate.event(self.now, event, self.actions);
+impl StepContext<'_> {
+    pub(super) fn notify(&mut self, event: Event<'_>) {
+        self.delegate.on_event(self.now, event, self.actions);
     }
 }

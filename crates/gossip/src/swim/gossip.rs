@@ -2,43 +2,48 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::delegate::Turn;
-use super::members::{Record, Slot};
-use super::room::write_payload;
-use super::{LeavePhase, Room, State, Swim};
+use super::delegate::StepContext;
+use super::members::{NodeRecord, Slot};
+use super::packet_budget::write_payload;
+use super::{LeavePhase, PacketBudget, Swim, SwimState};
 use crate::actions::Time;
 use crate::wire::{Message, Versions};
 
 /// The destination of a packet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Receiver {
+pub(super) struct Recipient {
     pub(super) address: SocketAddr,
     /// Whether the destination is a member. Other addresses may be forged, so they get only the
     /// bare message and this node cannot amplify a flood.
-    pub(super) member: bool,
+    pub(super) is_member: bool,
 }
 
-impl Receiver {
+impl Recipient {
     pub(super) fn member(address: SocketAddr) -> Self {
-        let member = true;
-        Self { address, member }
+        let is_member = true;
+        Self { address, is_member }
     }
 }
 
 impl Swim {
     /// Sends a message. Packets to members also carry as many broadcasts as fit.
-    pub(super) fn send(&mut self, turn: &mut Turn<'_>, to: Receiver, message: &Message<'_>) {
-        self.buffers.begin(message);
-        if to.member {
-            self.collect(turn, self.buffers.message.len());
+    pub(super) fn send(
+        &mut self,
+        step: &mut StepContext<'_>,
+        to: Recipient,
+        message: &Message<'_>,
+    ) {
+        self.buffers.start_packet(message);
+        if to.is_member {
+            self.collect_broadcasts(step, self.buffers.message.len());
         }
-        self.emit(turn, to.address, false);
+        self.emit(step, to.address, false);
     }
 
     /// Sends exactly two messages to a node in one packet, without broadcasts.
-    pub(super) fn send_both(
+    pub(super) fn send_pair(
         &mut self,
-        turn: &mut Turn<'_>,
+        step: &mut StepContext<'_>,
         slot: Slot,
         message: &Message<'_>,
         second: &Message<'_>,
@@ -46,97 +51,98 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (to, checksum) = (record.node.address, takes_checksums(record));
-        self.buffers.begin(message);
-        second.encode(&mut self.buffers.riding);
-        let length = u16::try_from(self.buffers.riding.len());
+        let (to, checksum) = (record.node.address, supports_checksums(record));
+        self.buffers.start_packet(message);
+        second.encode(&mut self.buffers.piggyback);
+        let length = u16::try_from(self.buffers.piggyback.len());
         self.buffers.lengths.extend(length);
-        self.emit(turn, to, checksum);
+        self.emit(step, to, checksum);
     }
 
     /// Runs a gossip round: sends the pending broadcasts to a few randomly selected nodes.
-    pub(super) fn gossip(&mut self, turn: &mut Turn<'_>) {
-        if self.leaving == LeavePhase::Telling && !self.members.has_live_others() {
-            self.leave_told(turn, true);
+    pub(super) fn gossip(&mut self, step: &mut StepContext<'_>) {
+        if self.leaving == LeavePhase::Broadcasting && !self.members.has_live_peers() {
+            self.finish_leave_if(step, true);
         }
-        self.choose(turn.now, self.config.gossip_nodes, |_, _| true);
-        for place in 0..self.buffers.chosen.len() {
-            self.collect(turn, 0);
+        self.choose(step.now, self.config.gossip_nodes, |_, _| true);
+        for index in 0..self.buffers.chosen.len() {
+            self.collect_broadcasts(step, 0);
             if self.buffers.lengths.is_empty() {
                 return;
             }
-            let chosen = self.buffers.chosen.get(place);
+            let chosen = self.buffers.chosen.get(index);
             let Some(record) = chosen.and_then(|&slot| self.members.get(slot)) else {
                 continue;
             };
-            let (to, checksum) = (record.node.address, takes_checksums(record));
+            let (to, checksum) = (record.node.address, supports_checksums(record));
             self.buffers.message.clear();
-            self.emit(turn, to, checksum);
+            self.emit(step, to, checksum);
         }
     }
 
     /// Selects up to `count` random alive nodes other than `except`.
     pub(super) fn choose_alive(&mut self, now: Time, count: usize, except: Option<Slot>) {
         self.choose(now, count, |slot, record| {
-            record.state() == State::Alive && Some(slot) != except
+            record.state() == SwimState::Alive && Some(slot) != except
         });
     }
 
     /// Selects up to `count` random nodes that satisfy the predicate into `buffers.chosen`.
-    fn choose(&mut self, now: Time, count: usize, suits: impl Fn(Slot, &Record) -> bool) {
-        let draw = (count, now, self.config.gossip_to_the_dead);
+    fn choose(&mut self, now: Time, count: usize, predicate: impl Fn(Slot, &NodeRecord) -> bool) {
+        let selection = (count, now, self.config.gossip_to_the_dead);
         let chosen = &mut self.buffers.chosen;
-        self.members.choose(&mut self.random, draw, chosen, suits);
+        self.members
+            .choose(&mut self.random, selection, chosen, predicate);
     }
 
     /// Normalizes an address. Old peers send port 0 to mean the pool's own port. Returns `None` if
     /// no node can have the address.
-    pub(super) fn complete(&self, address: SocketAddr) -> Option<SocketAddr> {
+    pub(super) fn normalize_address(&self, address: SocketAddr) -> Option<SocketAddr> {
         let ip = address.ip().to_canonical();
         let port = match address.port() {
             0 => self.own().address.port(),
             port => port,
         };
-        let nobody = ip.is_unspecified()
+        let is_invalid = ip.is_unspecified()
             || ip.is_multicast()
             || matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
-        (!nobody).then_some(SocketAddr::new(ip, port))
+        (!is_invalid).then_some(SocketAddr::new(ip, port))
     }
 
     /// Collects the broadcasts that fit beside a message of the given size (0 for no message).
-    fn collect(&mut self, turn: &mut Turn<'_>, taken: usize) {
-        let transmits_max = self.transmits_max();
-        let mut room = Room::new(
-            self.config.packet_octets_max,
-            taken,
-            &mut self.buffers.riding,
+    fn collect_broadcasts(&mut self, step: &mut StepContext<'_>, used_bytes: usize) {
+        let max_transmits = self.retransmit_limit();
+        let mut budget = PacketBudget::new(
+            self.config.max_packet_bytes,
+            used_bytes,
+            &mut self.buffers.piggyback,
             &mut self.buffers.lengths,
         );
         let own = &self.members.own().node.name;
-        let mut own_told = false;
-        self.queue.fill(&mut room, transmits_max, |key| {
-            own_told |= key == Some(own);
+        let mut own_finished = false;
+        self.queue.fill(&mut budget, max_transmits, |key| {
+            own_finished |= key == Some(own);
         });
-        turn.delegate.ride_along(&mut room, transmits_max);
-        self.leave_told(turn, own_told);
+        step.delegate.piggyback(&mut budget, max_transmits);
+        self.finish_leave_if(step, own_finished);
     }
 
     /// Emits the packet that the buffers hold.
-    fn emit(&mut self, turn: &mut Turn<'_>, to: SocketAddr, checksum: bool) {
+    fn emit(&mut self, step: &mut StepContext<'_>, to: SocketAddr, checksum: bool) {
         let buffers = &self.buffers;
-        turn.actions.send(to, checksum, |out| {
-            write_payload(out, &buffers.message, &buffers.riding, &buffers.lengths);
+        step.actions.send(to, checksum, |out| {
+            write_payload(out, &buffers.message, &buffers.piggyback, &buffers.lengths);
         });
     }
 }
 
 /// Whether a node is known to understand checksums.
-fn takes_checksums(record: &Record) -> bool {
-    greatest_version(record) >= 5
+fn supports_checksums(record: &NodeRecord) -> bool {
+    max_protocol_version(record) >= 5
 }
 
 /// Returns the highest protocol version that a node supports.
-pub(super) fn greatest_version(record: &Record) -> u8 {
-    let Versions([_, greatest, ..]) = record.node.versions;
-    greatest
+pub(super) fn max_protocol_version(record: &NodeRecord) -> u8 {
+    let Versions([_, max, ..]) = record.node.versions;
+    max
 }

@@ -11,61 +11,61 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::suspicion::Suspicion;
-use super::{Node, State};
+use super::{Node, SwimState};
 use crate::actions::Time;
 
 /// A node's index in the table. It is reused after the node is removed.
 pub(super) type Slot = usize;
 
 /// The slot of the local node.
-pub(super) const OWN: Slot = 0;
+pub(super) const LOCAL_SLOT: Slot = 0;
 
 /// The protocol's record of a node.
 #[derive(Clone, Debug)]
-pub(super) struct Record {
+pub(super) struct NodeRecord {
     pub(super) node: Node,
     pub(super) incarnation: u32,
     /// Number of consecutive probes that the node acked only over TCP.
-    pub(super) streams_only: u8,
+    pub(super) tcp_only_acks: u8,
     /// The node's previous address, if it has moved.
-    pub(super) before: Option<Box<SocketAddr>>,
-    state: State,
+    pub(super) previous_address: Option<Box<SocketAddr>>,
+    state: SwimState,
     /// When `state` last changed.
-    changed: Time,
+    changed_at: Time,
     suspicion: Option<Box<Suspicion>>,
-    /// The node's index in `Members::targets`, and below its index in `Members::ring`.
-    target: Option<usize>,
-    turn: Option<usize>,
+    /// The node's index in `NodeTable::targets`, and below its index in `NodeTable::ring`.
+    target_index: Option<usize>,
+    ring_index: Option<usize>,
 }
 
-impl Record {
+impl NodeRecord {
     /// Creates a record that counts as dead until an alive message is accepted.
     pub(super) fn new(node: Node, now: Time) -> Self {
         Self {
             node,
             incarnation: 0,
-            streams_only: 0,
-            before: None,
-            state: State::Dead,
-            changed: now,
+            tcp_only_acks: 0,
+            previous_address: None,
+            state: SwimState::Dead,
+            changed_at: now,
             suspicion: None,
-            target: None,
-            turn: None,
+            target_index: None,
+            ring_index: None,
         }
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> SwimState {
         self.state
     }
 
     /// Whether the node is alive or suspect.
     pub(super) fn is_live(&self) -> bool {
-        matches!(self.state, State::Alive | State::Suspect)
+        matches!(self.state, SwimState::Alive | SwimState::Suspect)
     }
 
     /// Whether the node has been in its state for longer than `time`.
-    pub(super) fn is_older(&self, now: Time, time: Duration) -> bool {
-        now.saturating_sub(self.changed) > time
+    pub(super) fn is_in_state_longer_than(&self, now: Time, time: Duration) -> bool {
+        now.saturating_sub(self.changed_at) > time
     }
 }
 
@@ -75,8 +75,8 @@ impl Record {
 /// `suspicions` exactly the suspects. `targets` holds every live peer, plus dead ones until a
 /// selection finds them expired.
 #[derive(Debug, Default)]
-pub(super) struct Members {
-    records: Vec<Option<Record>>,
+pub(super) struct NodeTable {
+    records: Vec<Option<NodeRecord>>,
     free: Vec<Slot>,
     /// Slots indexed by name hash. The names themselves are stored only in the records.
     by_name: HashTable<Slot>,
@@ -90,17 +90,17 @@ pub(super) struct Members {
     suspicions: BTreeSet<(Time, Slot)>,
 }
 
-impl Members {
+impl NodeTable {
     /// Creates a table that contains only the local node.
     pub(super) fn new(own: Node, now: Time) -> Self {
-        let mut own = Record::new(own, now);
-        own.state = State::Alive;
+        let mut own = NodeRecord::new(own, now);
+        own.state = SwimState::Alive;
         own.incarnation = 1;
         let mut members = Self {
             records: vec![Some(own)],
             ..Self::default()
         };
-        members.index(OWN);
+        members.index_by_name(LOCAL_SLOT);
         members
     }
 
@@ -115,76 +115,76 @@ impl Members {
         self.by_name.len()
     }
 
-    pub(super) fn own(&self) -> &Record {
-        self.get(OWN).expect("this node is never removed")
+    pub(super) fn own(&self) -> &NodeRecord {
+        self.get(LOCAL_SLOT).expect("this node is never removed")
     }
 
     pub(super) fn find(&self, name: &str) -> Option<Slot> {
-        let is_it = |slot: &Slot| self.get(*slot).is_some_and(|it| *it.node.name == *name);
+        let has_name = |slot: &Slot| self.get(*slot).is_some_and(|it| *it.node.name == *name);
         self.by_name
-            .find(self.hasher.hash_one(name), is_it)
+            .find(self.hasher.hash_one(name), has_name)
             .copied()
     }
 
-    pub(super) fn get(&self, slot: Slot) -> Option<&Record> {
+    pub(super) fn get(&self, slot: Slot) -> Option<&NodeRecord> {
         self.records.get(slot)?.as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut Record> {
+    pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut NodeRecord> {
         self.records.get_mut(slot)?.as_mut()
     }
 
     /// Looks up a node's slot and record by name.
-    pub(super) fn by_name(&self, name: &str) -> Option<(Slot, &Record)> {
+    pub(super) fn by_name(&self, name: &str) -> Option<(Slot, &NodeRecord)> {
         let slot = self.find(name)?;
         Some((slot, self.get(slot)?))
     }
 
     /// Iterates over all records in slot order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &NodeRecord> {
         self.records.iter().flatten()
     }
 
     /// Whether any other node is live.
-    pub(super) fn has_live_others(&self) -> bool {
+    pub(super) fn has_live_peers(&self) -> bool {
         self.targets
             .iter()
-            .any(|&slot| self.get(slot).is_some_and(Record::is_live))
+            .any(|&slot| self.get(slot).is_some_and(NodeRecord::is_live))
     }
 
     /// Inserts a new node as dead, at a random position in the probe order.
     pub(super) fn insert(&mut self, node: Node, now: Time, random: &mut SmallRng) -> Slot {
-        let record = Record::new(node, now);
+        let record = NodeRecord::new(node, now);
         let slot = self.free.pop().unwrap_or_else(|| {
             self.records.push(None);
             self.records.len() - 1
         });
         self.records[slot] = Some(record);
-        self.index(slot);
+        self.index_by_name(slot);
         self.gone.insert((now, slot));
         self.ring.push(slot);
         let last = self.ring.len() - 1;
-        self.swap_turns(random.random_range(0..=last), last);
+        self.swap_in_ring(random.random_range(0..=last), last);
         slot
     }
 
     /// Removes a node, unless it is the local one.
     pub(super) fn remove(&mut self, slot: Slot) {
-        if slot == OWN {
+        if slot == LOCAL_SLOT {
             return;
         }
-        self.leave_targets(slot);
-        self.end_suspicion(slot);
+        self.remove_from_targets(slot);
+        self.clear_suspicion(slot);
         let Some(record) = self.records.get_mut(slot).and_then(Option::take) else {
             return;
         };
-        self.gone.remove(&(record.changed, slot));
+        self.gone.remove(&(record.changed_at, slot));
         let hash = self.hasher.hash_one(&*record.node.name);
         if let Ok(entry) = self.by_name.find_entry(hash, |it| *it == slot) {
             entry.remove();
         }
-        if let Some(turn) = record.turn {
-            self.leave_ring(turn);
+        if let Some(position) = record.ring_index {
+            self.remove_from_ring(position);
         }
         self.free.push(slot);
     }
@@ -199,33 +199,33 @@ impl Members {
     }
 
     /// Sets a node's state and records the time if it changed. Always clears any suspicion.
-    pub(super) fn set_state(&mut self, slot: Slot, state: State, now: Time) {
-        self.end_suspicion(slot);
+    pub(super) fn set_state(&mut self, slot: Slot, state: SwimState, now: Time) {
+        self.clear_suspicion(slot);
         let Some(record) = self.get_mut(slot) else {
             return;
         };
-        let before = (record.changed, slot);
+        let before = (record.changed_at, slot);
         if record.state != state {
             record.state = state;
-            record.changed = now;
+            record.changed_at = now;
         }
-        let after = (record.changed, slot);
-        if slot == OWN {
+        let after = (record.changed_at, slot);
+        if slot == LOCAL_SLOT {
             return;
         }
         self.gone.remove(&before);
-        if matches!(state, State::Dead | State::Left) {
+        if matches!(state, SwimState::Dead | SwimState::Left) {
             self.gone.insert(after);
         }
         match state {
-            State::Left => self.leave_targets(slot),
-            _ => self.join_targets(slot),
+            SwimState::Left => self.remove_from_targets(slot),
+            _ => self.add_to_targets(slot),
         }
     }
 
     /// Marks a node as suspect and starts its suspicion timer.
     pub(super) fn suspect(&mut self, slot: Slot, suspicion: Suspicion, now: Time) {
-        self.set_state(slot, State::Suspect, now);
+        self.set_state(slot, SwimState::Suspect, now);
         let deadline = suspicion.deadline();
         if let Some(record) = self.get_mut(slot) {
             record.suspicion = Some(Box::new(suspicion));
@@ -238,11 +238,11 @@ impl Members {
     pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Option<bool> {
         let suspicion = self.get_mut(slot)?.suspicion.as_deref_mut()?;
         let before = suspicion.deadline();
-        let counts = suspicion.confirm(from);
+        let is_counted = suspicion.confirm(from);
         let after = suspicion.deadline();
         self.suspicions.remove(&(before, slot));
         self.suspicions.insert((after, slot));
-        Some(counts)
+        Some(is_counted)
     }
 
     /// Returns the deadline and slot of the suspicion that expires first.
@@ -270,32 +270,32 @@ impl Members {
         random: &mut SmallRng,
         (count, now, dead_for): (usize, Time, Duration),
         chosen: &mut Vec<Slot>,
-        suits: impl Fn(Slot, &Record) -> bool,
+        predicate: impl Fn(Slot, &NodeRecord) -> bool,
     ) {
         chosen.clear();
-        let mut met = 0;
+        let mut visited = 0;
         // A partial Fisher-Yates shuffle, so that no node is visited twice.
-        while chosen.len() < count && met < self.targets.len() {
-            let pick = random.random_range(met..self.targets.len());
-            self.swap_targets(met, pick);
-            let slot = self.targets[met];
+        while chosen.len() < count && visited < self.targets.len() {
+            let pick = random.random_range(visited..self.targets.len());
+            self.swap_targets(visited, pick);
+            let slot = self.targets[visited];
             let Some(record) = self.get(slot) else {
                 break;
             };
-            if record.state == State::Dead && record.is_older(now, dead_for) {
-                self.leave_targets(slot);
+            if record.state == SwimState::Dead && record.is_in_state_longer_than(now, dead_for) {
+                self.remove_from_targets(slot);
                 continue;
             }
-            if suits(slot, record) {
+            if predicate(slot, record) {
                 chosen.push(slot);
             }
-            met += 1;
+            visited += 1;
         }
     }
 
     /// Returns the next node to probe. After each full round, removes nodes that have been dead or
     /// left for longer than `dead_for` and reshuffles the order.
-    pub(super) fn next_turn(
+    pub(super) fn next_probe_target(
         &mut self,
         random: &mut SmallRng,
         now: Time,
@@ -304,13 +304,13 @@ impl Members {
         let mut passed = 0;
         while passed <= self.ring.len() {
             let Some(&slot) = self.ring.get(self.cursor) else {
-                self.begin_round(random, now, dead_for);
+                self.start_round(random, now, dead_for);
                 passed += 1;
                 continue;
             };
             self.cursor += 1;
             passed += 1;
-            if self.get(slot).is_some_and(Record::is_live) {
+            if self.get(slot).is_some_and(NodeRecord::is_live) {
                 return Some(slot);
             }
         }
@@ -318,7 +318,7 @@ impl Members {
     }
 
     /// Adds the record in `slot` to the name index.
-    fn index(&mut self, slot: Slot) {
+    fn index_by_name(&mut self, slot: Slot) {
         let hash = |slot: &Slot| {
             let record = self.records[*slot].as_ref();
             self.hasher.hash_one(record.map_or("", |it| &it.node.name))
@@ -326,7 +326,7 @@ impl Members {
         self.by_name.insert_unique(hash(&slot), slot, hash);
     }
 
-    fn begin_round(&mut self, random: &mut SmallRng, now: Time, dead_for: Duration) {
+    fn start_round(&mut self, random: &mut SmallRng, now: Time, dead_for: Duration) {
         while let Some(&(since, slot)) = self.gone.first() {
             if now.saturating_sub(since) <= dead_for {
                 break;
@@ -335,39 +335,39 @@ impl Members {
         }
         self.cursor = 0;
         for last in (1..self.ring.len()).rev() {
-            self.swap_turns(random.random_range(0..=last), last);
+            self.swap_in_ring(random.random_range(0..=last), last);
         }
         // A ring of one needs no shuffle, but its record still needs its index.
         if self.ring.len() == 1 {
-            self.swap_turns(0, 0);
+            self.swap_in_ring(0, 0);
         }
     }
 
-    fn end_suspicion(&mut self, slot: Slot) {
+    fn clear_suspicion(&mut self, slot: Slot) {
         if let Some(suspicion) = self.get_mut(slot).and_then(|r| r.suspicion.take()) {
             self.suspicions.remove(&(suspicion.deadline(), slot));
         }
     }
 
-    fn swap_turns(&mut self, one: usize, other: usize) {
+    fn swap_in_ring(&mut self, one: usize, other: usize) {
         self.ring.swap(one, other);
-        for turn in [one, other] {
-            let slot = self.ring[turn];
+        for position in [one, other] {
+            let slot = self.ring[position];
             if let Some(record) = self.get_mut(slot) {
-                record.turn = Some(turn);
+                record.ring_index = Some(position);
             }
         }
     }
 
     /// Removes a ring entry so that no other node is skipped or probed twice in this round.
-    fn leave_ring(&mut self, mut turn: usize) {
-        if turn < self.cursor {
+    fn remove_from_ring(&mut self, mut position: usize) {
+        if position < self.cursor {
             self.cursor -= 1;
-            self.swap_turns(turn, self.cursor);
-            turn = self.cursor;
+            self.swap_in_ring(position, self.cursor);
+            position = self.cursor;
         }
         let last = self.ring.len() - 1;
-        self.swap_turns(turn, last);
+        self.swap_in_ring(position, last);
         self.ring.pop();
     }
 
@@ -376,30 +376,33 @@ impl Members {
         for target in [one, other] {
             let slot = self.targets[target];
             if let Some(record) = self.get_mut(slot) {
-                record.target = Some(target);
+                record.target_index = Some(target);
             }
         }
     }
 
-    fn join_targets(&mut self, slot: Slot) {
-        let place = self.targets.len();
+    fn add_to_targets(&mut self, slot: Slot) {
+        let index = self.targets.len();
         if let Some(record) = self.get_mut(slot)
-            && record.target.is_none()
+            && record.target_index.is_none()
         {
-            record.target = Some(place);
+            record.target_index = Some(index);
             self.targets.push(slot);
         }
     }
 
-    fn leave_targets(&mut self, slot: Slot) {
-        let Some(place) = self.get_mut(slot).and_then(|record| record.target.take()) else {
+    fn remove_from_targets(&mut self, slot: Slot) {
+        let Some(index) = self
+            .get_mut(slot)
+            .and_then(|record| record.target_index.take())
+        else {
             return;
         };
-        self.targets.swap_remove(place);
-        if let Some(&moved) = self.targets.get(place)
+        self.targets.swap_remove(index);
+        if let Some(&moved) = self.targets.get(index)
             && let Some(record) = self.get_mut(moved)
         {
-            record.target = Some(place);
+            record.target_index = Some(index);
         }
     }
 }
@@ -412,7 +415,7 @@ mod tests {
     use crate::wire::Versions;
 
     const NOW: Time = Duration::from_secs(100);
-    const KEEP: Duration = Duration::from_secs(30);
+    const DEAD_RETENTION: Duration = Duration::from_secs(30);
 
     fn node(name: &str) -> Node {
         Node {
@@ -423,47 +426,54 @@ mod tests {
         }
     }
 
-    fn table(others: usize) -> (Members, SmallRng) {
-        let mut members = Members::new(node("own"), NOW);
+    fn table(others: usize) -> (NodeTable, SmallRng) {
+        let mut members = NodeTable::new(node("own"), NOW);
         let mut random = SmallRng::seed_from_u64(1);
         for number in 0..others {
             let slot = members.insert(node(&format!("n{number}")), NOW, &mut random);
-            members.set_state(slot, State::Alive, NOW);
+            members.set_state(slot, SwimState::Alive, NOW);
         }
         (members, random)
     }
 
-    fn check(members: &Members) {
+    fn assert_invariants(members: &NodeTable) {
         let live = members.iter().skip(1).filter(|r| r.is_live()).count();
         let others = members.len() - 1;
         assert_eq!(members.gone.len(), others - live);
         assert_eq!(members.ring.len(), others);
-        for (turn, &slot) in members.ring.iter().enumerate() {
-            assert_eq!(members.get(slot).unwrap().turn, Some(turn));
+        for (position, &slot) in members.ring.iter().enumerate() {
+            assert_eq!(members.get(slot).unwrap().ring_index, Some(position));
         }
-        for (place, &slot) in members.targets.iter().enumerate() {
-            assert_eq!(members.get(slot).unwrap().target, Some(place));
+        for (index, &slot) in members.targets.iter().enumerate() {
+            assert_eq!(members.get(slot).unwrap().target_index, Some(index));
         }
         for (slot, record) in members.records.iter().enumerate().skip(1) {
             let Some(record) = record else { continue };
-            assert!(!record.is_live() || record.target.is_some(), "{slot}");
+            assert!(!record.is_live() || record.target_index.is_some(), "{slot}");
             assert!(
-                record.state != State::Left || record.target.is_none(),
+                record.state != SwimState::Left || record.target_index.is_none(),
                 "{slot}"
             );
-            assert_eq!(record.suspicion.is_some(), record.state == State::Suspect);
+            assert_eq!(
+                record.suspicion.is_some(),
+                record.state == SwimState::Suspect
+            );
         }
     }
 
     #[test]
-    fn every_live_node_has_one_turn_in_a_round() {
+    fn every_live_node_is_probed_once_per_round() {
         let (mut members, mut random) = table(20);
         let gone = members.find("n3").unwrap();
-        members.set_state(gone, State::Dead, NOW);
+        members.set_state(gone, SwimState::Dead, NOW);
         for _ in 0..3 {
             let mut seen = BTreeSet::new();
             for _ in 0..19 {
-                seen.insert(members.next_turn(&mut random, NOW, KEEP).unwrap());
+                seen.insert(
+                    members
+                        .next_probe_target(&mut random, NOW, DEAD_RETENTION)
+                        .unwrap(),
+                );
             }
             assert_eq!(seen.len(), 19);
             assert!(!seen.contains(&gone));
@@ -476,44 +486,63 @@ mod tests {
     }
 
     #[test]
-    fn nobody_loses_its_turn_when_another_is_forgotten() {
+    fn removal_does_not_skip_other_nodes() {
         for forgotten in 0..10 {
             let (mut members, mut random) = table(10);
             let mut seen = BTreeSet::new();
             for _ in 0..5 {
-                assert!(seen.insert(members.next_turn(&mut random, NOW, KEEP).unwrap()));
+                assert!(
+                    seen.insert(
+                        members
+                            .next_probe_target(&mut random, NOW, DEAD_RETENTION)
+                            .unwrap()
+                    )
+                );
             }
             let gone = members.find(&format!("n{forgotten}")).unwrap();
             members.remove(gone);
-            check(&members);
+            assert_invariants(&members);
             seen.remove(&gone);
             while seen.len() < 9 {
-                let slot = members.next_turn(&mut random, NOW, KEEP).unwrap();
+                let slot = members
+                    .next_probe_target(&mut random, NOW, DEAD_RETENTION)
+                    .unwrap();
                 assert!(seen.insert(slot), "{slot} was probed twice");
             }
         }
     }
 
     #[test]
-    fn alone_there_is_nobody_to_probe_or_draw() {
+    fn single_node_has_no_probe_or_gossip_target() {
         let (mut members, mut random) = table(0);
         let mut chosen = vec![7];
-        assert_eq!(members.next_turn(&mut random, NOW, KEEP), None);
-        members.choose(&mut random, (3, NOW, KEEP), &mut chosen, |_, _| true);
+        assert_eq!(
+            members.next_probe_target(&mut random, NOW, DEAD_RETENTION),
+            None
+        );
+        members.choose(
+            &mut random,
+            (3, NOW, DEAD_RETENTION),
+            &mut chosen,
+            |_, _| true,
+        );
         assert!(chosen.is_empty());
     }
 
     #[test]
-    fn a_draw_gives_different_nodes_and_all_of_them_in_time() {
+    fn selection_is_distinct_and_eventually_covers_all() {
         let (mut members, mut random) = table(8);
         let left = members.find("n1").unwrap();
-        members.set_state(left, State::Left, NOW);
+        members.set_state(left, SwimState::Left, NOW);
         let mut all = BTreeSet::new();
         for _ in 0..200 {
             let mut chosen = Vec::new();
-            members.choose(&mut random, (3, NOW, KEEP), &mut chosen, |slot, _| {
-                slot != 3
-            });
+            members.choose(
+                &mut random,
+                (3, NOW, DEAD_RETENTION),
+                &mut chosen,
+                |slot, _| slot != 3,
+            );
             chosen.sort_unstable();
             chosen.dedup();
             assert_eq!(chosen.len(), 3);
@@ -524,25 +553,35 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_are_drawn_for_a_while_and_forgotten_at_the_next_round() {
+    fn dead_nodes_receive_gossip_until_they_expire() {
         let (mut members, mut random) = table(2);
         let dead = members.find("n0").unwrap();
-        members.set_state(dead, State::Dead, NOW);
+        members.set_state(dead, SwimState::Dead, NOW);
         let mut chosen = Vec::new();
-        members.choose(&mut random, (9, NOW + KEEP, KEEP), &mut chosen, |_, _| true);
+        members.choose(
+            &mut random,
+            (9, NOW + DEAD_RETENTION, DEAD_RETENTION),
+            &mut chosen,
+            |_, _| true,
+        );
         assert_eq!(chosen.len(), 2);
-        let later = NOW + KEEP + Duration::from_millis(1);
-        members.choose(&mut random, (9, later, KEEP), &mut chosen, |_, _| true);
+        let later = NOW + DEAD_RETENTION + Duration::from_millis(1);
+        members.choose(
+            &mut random,
+            (9, later, DEAD_RETENTION),
+            &mut chosen,
+            |_, _| true,
+        );
         assert_eq!(chosen.len(), 1);
-        members.begin_round(&mut random, later, KEEP);
+        members.start_round(&mut random, later, DEAD_RETENTION);
         assert_eq!((members.find("n0"), members.len()), (None, 2));
-        check(&members);
+        assert_invariants(&members);
     }
 
     #[test]
-    fn the_table_holds_together_through_random_changes() {
+    fn invariants_hold_under_random_changes() {
         let (mut members, mut random) = table(5);
-        let bounds = super::super::Bounds::new(&super::super::Config::lan(), 9);
+        let bounds = super::super::SuspicionBounds::new(&super::super::SwimConfig::lan(), 9);
         let mut now = NOW;
         for _ in 0..5_000 {
             now += Duration::from_millis(700);
@@ -551,15 +590,15 @@ mod tests {
                 .find(&name)
                 .unwrap_or_else(|| members.insert(node(&name), now, &mut random));
             match random.random_range(0..7) {
-                0 => members.set_state(slot, State::Alive, now),
+                0 => members.set_state(slot, SwimState::Alive, now),
                 1 => members.suspect(slot, Suspicion::new(now, "x".into(), bounds), now),
-                2 => members.set_state(slot, State::Dead, now),
-                3 => members.set_state(slot, State::Left, now),
+                2 => members.set_state(slot, SwimState::Dead, now),
+                3 => members.set_state(slot, SwimState::Left, now),
                 4 => members.remove(slot),
-                5 => drop(members.next_turn(&mut random, now, KEEP)),
+                5 => drop(members.next_probe_target(&mut random, now, DEAD_RETENTION)),
                 _ => drop(members.confirm(slot, &format!("y{}", random.random_range(0..3)))),
             }
-            check(&members);
+            assert_invariants(&members);
         }
     }
 }

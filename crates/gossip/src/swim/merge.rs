@@ -5,24 +5,24 @@ use std::net::SocketAddr;
 
 use rand::RngExt;
 
-use super::delegate::Turn;
-use super::{Delegate, InputError, Node, State, Swim};
-use crate::actions::{Request, Time};
-use crate::wire::{Accusation, Alive, NodeState, PushPull, StreamMessage, Versions};
+use super::delegate::StepContext;
+use super::{Delegate, Node, Swim, SwimError, SwimState};
+use crate::actions::{StreamRequest, Time};
+use crate::wire::{Accusation, Alive, PushPull, PushPullNode, StreamMessage, Versions};
 
 /// Minimum number of new nodes between two push/pulls that counts as fast growth.
-const GROWTH_MIN: usize = 16;
+const MIN_FAST_GROWTH: usize = 16;
 /// In a large pool, growth is fast if one in this many nodes is new.
-const GROWTH_SHARE: usize = 8;
+const FAST_GROWTH_DIVISOR: usize = 8;
 /// Number of early push/pulls after fast growth.
-const EARLY: u32 = 3;
+const EARLY_PUSH_PULLS: u32 = 3;
 /// Divides the interval for early push/pulls, giving about 3 s in a LAN pool of 300.
-const EARLY_FACTOR: u32 = 50;
+const EARLY_INTERVAL_DIVISOR: u32 = 50;
 
 impl Swim {
     /// Appends the local side of a push/pull to `out`. If `nodes` is false, it contains no nodes
     /// and no state, so that a peer can be inspected without revealing this node.
-    pub fn write_exchange(
+    pub fn write_push_pull(
         &mut self,
         join: bool,
         nodes: bool,
@@ -33,7 +33,7 @@ impl Swim {
         let mut states = Vec::new();
         if nodes {
             delegate.write_state(join, &mut user_state);
-            states.extend(self.members.iter().map(|record| NodeState {
+            states.extend(self.members.iter().map(|record| PushPullNode {
                 name: &record.node.name,
                 address: record.node.address,
                 meta: &record.node.meta,
@@ -55,17 +55,17 @@ impl Swim {
     /// # Errors
     /// A remote node has incompatible protocol versions, or the peer is joining and is not
     /// admitted.
-    pub fn validate_exchange(
+    pub fn validate_push_pull(
         &self,
         remote: &PushPull<'_>,
         delegate: &mut dyn Delegate,
-    ) -> Result<(), InputError> {
+    ) -> Result<(), SwimError> {
         self.validate_versions(&remote.nodes)?;
         if remote.join {
             let nodes: Vec<_> = (remote.nodes.iter())
                 .filter_map(|node| self.candidate(node))
                 .collect();
-            delegate.may_merge(&nodes)?;
+            delegate.check_merge(&nodes)?;
         }
         Ok(())
     }
@@ -73,19 +73,20 @@ impl Swim {
     /// Merges the remote state, or rejects it as a whole.
     pub(super) fn merge(
         &mut self,
-        turn: &mut Turn<'_>,
+        step: &mut StepContext<'_>,
         from: SocketAddr,
         remote: &PushPull<'_>,
-    ) -> Result<(), InputError> {
-        self.validate_exchange(remote, turn.delegate)?;
+    ) -> Result<(), SwimError> {
+        self.validate_push_pull(remote, step.delegate)?;
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
         let own = self.own().name.clone();
         if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
-            let there = matches!(
-                State::from_repr(node.state),
-                Some(State::Alive | State::Suspect)
+            let is_live = matches!(
+                SwimState::from_repr(node.state),
+                Some(SwimState::Alive | SwimState::Suspect)
             );
-            self.displaced = there && self.complete(node.address) != Some(self.own().address);
+            self.displaced =
+                is_live && self.normalize_address(node.address) != Some(self.own().address);
         }
         for node in &remote.nodes {
             let accusation = |from| Accusation {
@@ -93,51 +94,58 @@ impl Swim {
                 node: node.name,
                 from,
             };
-            match State::from_repr(node.state) {
-                Some(State::Alive) => self.alive(turn, &claim(node)),
-                Some(State::Left) => self.dead(turn, &accusation(node.name)),
+            match SwimState::from_repr(node.state) {
+                Some(SwimState::Alive) => self.on_alive(step, &alive_message(node)),
+                Some(SwimState::Left) => self.on_dead(step, &accusation(node.name)),
                 // A node that the peer considers dead may be alive, so give it time to refute.
-                Some(State::Suspect | State::Dead) => self.suspect(turn, &accusation(&own)),
+                Some(SwimState::Suspect | SwimState::Dead) => {
+                    self.on_suspect(step, &accusation(&own))
+                }
                 None => {}
             }
         }
         if !remote.user_state.is_empty() {
-            let delegate = &mut *turn.delegate;
-            delegate.merge_state(turn.now, remote.join, remote.user_state, turn.actions);
+            let delegate = &mut *step.delegate;
+            delegate.merge_state(step.now, remote.join, remote.user_state, step.actions);
         }
         Ok(())
     }
 
     /// Brings the next push/pull forward while the pool grows quickly. A packet carries five new
     /// nodes, so gossip alone takes a minute when hundreds start together.
-    pub(super) fn catch_up(&mut self, now: Time) {
+    pub(super) fn hasten_push_pull(&mut self, now: Time) {
         let (nodes, schedule) = (self.len(), &mut self.schedule);
-        if nodes.saturating_sub(schedule.nodes) >= GROWTH_MIN.max(nodes / GROWTH_SHARE) {
-            schedule.early = EARLY;
+        if nodes.saturating_sub(schedule.nodes) >= MIN_FAST_GROWTH.max(nodes / FAST_GROWTH_DIVISOR)
+        {
+            schedule.early_push_pulls = EARLY_PUSH_PULLS;
         }
-        if schedule.early == 0 {
+        if schedule.early_push_pulls == 0 {
             return;
         }
-        let pause = self.config.push_pull_every(nodes).unwrap_or_default() / EARLY_FACTOR;
+        let delay = self
+            .config
+            .scaled_push_pull_interval(nodes)
+            .unwrap_or_default()
+            / EARLY_INTERVAL_DIVISOR;
         if let Some(due) = schedule
             .push_pull
             .as_mut()
-            .filter(|it| **it > now + pause * 2)
+            .filter(|it| **it > now + delay * 2)
         {
-            *due = now + pause.mul_f64(self.random.random_range(0.5..1.5));
+            *due = now + delay.mul_f64(self.random.random_range(0.5..1.5));
         }
     }
 
     /// Requests a push/pull with a random live node.
-    pub(super) fn push_pull(&mut self, turn: &mut Turn<'_>) {
-        let every = self.config.push_pull_every(self.len());
-        self.schedule.push_pull = every.map(|every| turn.now + every);
+    pub(super) fn push_pull(&mut self, step: &mut StepContext<'_>) {
+        let interval = self.config.scaled_push_pull_interval(self.len());
+        self.schedule.push_pull = interval.map(|interval| step.now + interval);
         self.schedule.nodes = self.len();
-        self.schedule.early = self.schedule.early.saturating_sub(1);
-        self.choose_alive(turn.now, 1, None);
+        self.schedule.early_push_pulls = self.schedule.early_push_pulls.saturating_sub(1);
+        self.choose_alive(step.now, 1, None);
         let chosen = self.buffers.chosen.first();
         if let Some(record) = chosen.and_then(|&slot| self.members.get(slot)) {
-            turn.actions.requests.push(Request::Exchange {
+            step.actions.requests.push(StreamRequest::PushPull {
                 to: record.node.address,
                 join: false,
             });
@@ -145,30 +153,32 @@ impl Swim {
     }
 
     /// Checks that every node on both sides speaks a version that all alive nodes support.
-    fn validate_versions(&self, remote: &[NodeState<'_>]) -> Result<(), InputError> {
+    fn validate_versions(&self, remote: &[PushPullNode<'_>]) -> Result<(), SwimError> {
         // A node without versions is not accepted later anyway.
         let theirs = remote
             .iter()
             .filter(|node| node.versions.0 != [0; 6])
-            .map(|node| (node.name, State::from_repr(node.state), node.versions));
+            .map(|node| (node.name, SwimState::from_repr(node.state), node.versions));
         let ours = (self.nodes()).map(|(node, state)| (&*node.name, Some(state), node.versions));
-        let (mut least, mut greatest) = ([0; 2], [u8::MAX; 2]);
+        let (mut min, mut max) = ([0; 2], [u8::MAX; 2]);
         let all: Vec<_> = theirs.chain(ours).collect();
-        for (_, state, Versions([lows, highs, _, low, high, _])) in &all {
-            if *state == Some(State::Alive) {
-                least = [least[0].max(*lows), least[1].max(*low)];
-                greatest = [greatest[0].min(*highs), greatest[1].min(*high)];
+        for (_, state, Versions([protocol_min, max_protocol, _, delegate_min, max_delegate, _])) in
+            &all
+        {
+            if *state == Some(SwimState::Alive) {
+                min = [min[0].max(*protocol_min), min[1].max(*delegate_min)];
+                max = [max[0].min(*max_protocol), max[1].min(*max_delegate)];
             }
         }
-        for (name, _, Versions([_, _, spoken, _, _, above])) in all {
-            for (what, spoken, least, greatest) in [
-                ("protocol", spoken, least[0], greatest[0]),
-                ("delegate protocol", above, least[1], greatest[1]),
+        for (name, _, Versions([_, _, current, _, _, delegate_current])) in all {
+            for (layer, current, min, max) in [
+                ("protocol", current, min[0], max[0]),
+                ("delegate protocol", delegate_current, min[1], max[1]),
             ] {
-                if !(least..=greatest).contains(&spoken) {
-                    return Err(InputError::Versions(format!(
-                        "node {name:?} speaks version {spoken} of the {what}, \
-                         all others speak {least} to {greatest}"
+                if !(min..=max).contains(&current) {
+                    return Err(SwimError::IncompatibleVersions(format!(
+                        "node {name:?} speaks version {current} of the {layer}, \
+                         all others speak {min} to {max}"
                     )));
                 }
             }
@@ -177,19 +187,19 @@ impl Swim {
     }
 
     /// Converts a remote node for the admission check.
-    fn candidate(&self, node: &NodeState<'_>) -> Option<(Node, State)> {
+    fn candidate(&self, node: &PushPullNode<'_>) -> Option<(Node, SwimState)> {
         let candidate = Node {
             name: node.name.into(),
-            address: self.complete(node.address)?,
+            address: self.normalize_address(node.address)?,
             meta: node.meta.into(),
             versions: node.versions,
         };
-        Some((candidate, State::from_repr(node.state)?))
+        Some((candidate, SwimState::from_repr(node.state)?))
     }
 }
 
 /// Builds the alive message for a node of a push/pull.
-fn claim<'a>(node: &NodeState<'a>) -> Alive<'a> {
+fn alive_message<'a>(node: &PushPullNode<'a>) -> Alive<'a> {
     Alive {
         incarnation: node.incarnation,
         node: node.name,

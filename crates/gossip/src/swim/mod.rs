@@ -4,8 +4,8 @@
 //! The protocol is pure: time arrives with each input, randomness derives from a seed, and side
 //! effects are returned in [`Actions`]. The layer above hooks in through [`Delegate`].
 //!
-//! `rumours` handles alive, suspect and dead messages, and `merge` handles push/pulls. `probe`
-//! detects failures, `claims` resolves name conflicts, `witness` reports unreachable nodes early,
+//! `state_updates` handles alive, suspect and dead messages, and `merge` handles push/pulls. `probe`
+//! detects failures, `name_conflicts` resolves name conflicts, `fast_probe` reports unreachable nodes early,
 //! and `gossip` fills packets. They share the node table in `members` and the retransmit queue in
 //! `broadcast`.
 //!
@@ -13,19 +13,19 @@
 //! order or on any other clock or random source.
 
 mod broadcast;
-mod claims;
 mod config;
 mod delegate;
+mod fast_probe;
 mod gossip;
 mod members;
 mod merge;
+mod name_conflicts;
+mod packet_budget;
 mod probe;
-mod room;
-mod rumours;
+mod state_updates;
 mod suspicion;
 #[cfg(test)]
 mod tests;
-mod witness;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,24 +34,24 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-pub use super::node::{Name, State};
-pub use super::notice::Verdict;
-pub use broadcast::Broadcasts;
-pub use config::Config;
+pub use super::node::{Name, SwimState};
+pub use super::notice::Reachability;
+pub use broadcast::BroadcastQueue;
+pub use config::SwimConfig;
 pub use delegate::{Delegate, Event};
-pub(crate) use room::PART_OCTETS;
-pub use room::Room;
-pub use suspicion::Bounds;
-pub use witness::WitnessInput;
+pub use fast_probe::FastProbeInput;
+pub(crate) use packet_budget::PART_HEADER_BYTES;
+pub use packet_budget::PacketBudget;
+pub use suspicion::SuspicionBounds;
 
 use super::actions::{Actions, Time};
-use super::admission::Refusal;
-use super::wire::{Alive, META_OCTETS_MAX, Message, Ping, PushPull, Source, Versions};
-use claims::Claims;
-use delegate::Turn;
-use members::{Members, Slot};
+use super::admission::AdmissionError;
+use super::wire::{Alive, MAX_META_BYTES, Message, Ping, PingSource, PushPull, Versions};
+use delegate::StepContext;
+use fast_probe::FastProber;
+use members::{NodeTable, Slot};
+use name_conflicts::NameClaims;
 use probe::Probes;
-use witness::WitnessState;
 
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,9 +79,9 @@ impl Node {
     }
 
     /// Returns this node as the reply address of a ping.
-    fn source(&self) -> Source<'_> {
+    fn source(&self) -> PingSource<'_> {
         let (address, node) = (self.address, &*self.name);
-        Source { address, node }
+        PingSource { address, node }
     }
 
     /// Builds a ping from this node to `node`.
@@ -96,7 +96,7 @@ impl Node {
 
 /// Number of probe intervals within which some live peer must be heard, since peers both ack and
 /// send probes.
-const SILENT_PROBES: u32 = 3;
+const ISOLATION_PROBES: u32 = 3;
 
 /// An input to the SWIM protocol.
 #[derive(Debug)]
@@ -119,7 +119,7 @@ pub enum Input<'a> {
         sequence: u32,
     },
     /// The remote side of a push/pull, whichever side started it.
-    Exchange {
+    PushPull {
         /// The peer's address.
         from: SocketAddr,
         /// The peer's state, with `join` as set by the initiator.
@@ -129,7 +129,7 @@ pub enum Input<'a> {
     Tick,
     /// Replace this node's meta. Has no effect once the node is leaving.
     Update {
-        /// The new meta, at most [`META_OCTETS_MAX`] octets.
+        /// The new meta, at most [`MAX_META_BYTES`] octets.
         meta: Arc<[u8]>,
     },
     /// Another node now uses the ID of `node`, so check whether `node` is still alive.
@@ -138,36 +138,36 @@ pub enum Input<'a> {
         node: &'a str,
     },
     /// An input for the fast prober.
-    Witness(WitnessInput),
+    FastProbe(FastProbeInput),
     /// Announce this node's departure and stop refuting.
     Leave,
 }
 
 /// Why a push/pull or an update was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InputError {
+pub enum SwimError {
     /// Admission rejected the other side of a join.
     #[error("{0}")]
-    Refused(#[from] Refusal),
+    Rejected(#[from] AdmissionError),
     /// A node has no protocol version in common with the pool.
     #[error("{0}")]
-    Versions(String),
+    IncompatibleVersions(String),
     /// The meta is larger than peers accept.
-    #[error("meta has {octets} octets, at most {META_OCTETS_MAX} are allowed")]
-    Meta {
+    #[error("meta has {bytes} octets, at most {MAX_META_BYTES} are allowed")]
+    MetaTooLarge {
         /// Its size in bytes.
-        octets: usize,
+        bytes: usize,
     },
 }
 
 /// The progress of this node's departure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeavePhase {
-    No,
+    NotLeaving,
     /// The departure is being broadcast.
-    Telling,
+    Broadcasting,
     /// The broadcast has finished.
-    Told,
+    Done,
 }
 
 /// The next due times of periodic work; `None` means never.
@@ -178,7 +178,7 @@ struct Schedule {
     /// Number of known nodes at this node's last push/pull.
     nodes: usize,
     /// Remaining push/pulls that run early because the pool has grown quickly.
-    early: u32,
+    early_push_pulls: u32,
 }
 
 /// Reusable buffers, so that acking a ping does not allocate.
@@ -189,7 +189,7 @@ struct Buffers {
     /// The ack payload from the layer above.
     payload: Vec<u8>,
     /// The piggybacked broadcasts, concatenated. `lengths` holds the size of each.
-    riding: Vec<u8>,
+    piggyback: Vec<u8>,
     lengths: Vec<u16>,
     /// Randomly selected nodes.
     chosen: Vec<Slot>,
@@ -197,17 +197,17 @@ struct Buffers {
 
 impl Buffers {
     /// Starts a new packet with `message`.
-    fn begin(&mut self, message: &Message<'_>) {
+    fn start_packet(&mut self, message: &Message<'_>) {
         self.message.clear();
         message.encode(&mut self.message);
         self.lengths.clear();
-        self.riding.clear();
+        self.piggyback.clear();
     }
 }
 
 /// Failure counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Troubles {
+pub struct FailureCounts {
     /// Probes sent by this node that were not acked.
     pub probes_failed: u64,
     /// Nodes that became suspect, whoever reported them.
@@ -217,31 +217,31 @@ pub struct Troubles {
 /// The SWIM state machine of one pool.
 #[derive(Debug)]
 pub struct Swim {
-    config: Config,
-    members: Members,
-    queue: Broadcasts,
+    config: SwimConfig,
+    members: NodeTable,
+    queue: BroadcastQueue,
     probes: Probes,
-    claims: Claims,
-    witnessing: WitnessState,
+    name_claims: NameClaims,
+    fast_prober: FastProber,
     /// Whether peers report that another node holds this node's name.
     displaced: bool,
     schedule: Schedule,
     random: SmallRng,
     /// The Lifeguard local health score; higher is worse.
-    score: u32,
+    health_score: u32,
     leaving: LeavePhase,
-    troubles: Troubles,
+    failures: FailureCounts,
     /// Suppresses warnings about unusual input until this time.
     quiet_until: Time,
     /// When another node was last heard.
-    heard: Time,
+    last_heard: Time,
     buffers: Buffers,
 }
 
 impl Swim {
     /// Creates a pool that contains only this node, alive at incarnation 1. All random choices
     /// derive from `seed`.
-    pub fn new(config: Config, own: Node, seed: u64, now: Time) -> Self {
+    pub fn new(config: SwimConfig, own: Node, seed: u64, now: Time) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         // Stagger the timers, so that agents started together do not run in lockstep.
         let mut stagger = |interval: Duration| now + interval.mul_f64(random.random());
@@ -251,28 +251,28 @@ impl Swim {
             push_pull: (!config.push_pull_interval.is_zero())
                 .then(|| stagger(config.push_pull_interval)),
             nodes: 1,
-            early: 0,
+            early_push_pulls: 0,
         };
         let mut swim = Self {
-            members: Members::new(own, now),
-            queue: Broadcasts::new(),
+            members: NodeTable::new(own, now),
+            queue: BroadcastQueue::new(),
             probes: Probes::new(first_probe, random.random()),
-            claims: Claims::default(),
-            witnessing: WitnessState::default(),
+            name_claims: NameClaims::default(),
+            fast_prober: FastProber::default(),
             displaced: false,
             schedule,
             random,
-            score: 0,
-            leaving: LeavePhase::No,
-            troubles: Troubles::default(),
+            health_score: 0,
+            leaving: LeavePhase::NotLeaving,
+            failures: FailureCounts::default(),
             quiet_until: now,
-            heard: now,
+            last_heard: now,
             buffers: Buffers::default(),
             config,
         };
         // The joined peer gossips this node too, but only a few times, and dead nodes may get
         // those.
-        swim.say_alive(0);
+        swim.broadcast_alive(0);
         swim
     }
 
@@ -285,15 +285,16 @@ impl Swim {
                 continue;
             }
             let slot = self.members.insert(node.clone(), now, &mut self.random);
-            self.members.set_state(slot, State::Alive, now);
+            self.members.set_state(slot, SwimState::Alive, now);
             if let Some(record) = self.members.get_mut(slot) {
                 record.incarnation = 1;
             }
         }
         self.queue.prune(0);
         self.schedule.nodes = self.len();
-        let every = self.config.push_pull_every(self.len());
-        self.schedule.push_pull = every.map(|every| now + every.mul_f64(self.random.random()));
+        let interval = self.config.scaled_push_pull_interval(self.len());
+        self.schedule.push_pull =
+            interval.map(|interval| now + interval.mul_f64(self.random.random()));
     }
 
     /// Handles one input and appends the resulting actions to `actions`.
@@ -306,40 +307,40 @@ impl Swim {
         input: Input<'_>,
         delegate: &mut dyn Delegate,
         actions: &mut Actions,
-    ) -> Result<(), InputError> {
-        let mut turn = Turn {
+    ) -> Result<(), SwimError> {
+        let mut step = StepContext {
             now,
             delegate,
             actions,
         };
         // Push/pulls do not count as hearing a peer, because a node may be told to join itself.
         if matches!(input, Input::Packet { .. } | Input::StreamAck { .. }) {
-            self.heard = now;
+            self.last_heard = now;
         }
         match input {
-            Input::Packet { from, message } => self.message(&mut turn, from, &message),
-            Input::StreamAck { sequence } => self.stream_acked(&mut turn, sequence),
-            Input::StreamRefused { sequence } => self.stream_refused(&mut turn, sequence),
-            Input::Exchange { from, remote } => return self.merge(&mut turn, from, &remote),
-            Input::Tick => self.tick(&mut turn),
-            Input::Update { meta } => return self.update(meta),
-            Input::Challenge { node } => self.challenge(&mut turn, node),
-            Input::Witness(input) => self.witness_input(now, input),
-            Input::Leave => self.leave(&mut turn),
+            Input::Packet { from, message } => self.handle_message(&mut step, from, &message),
+            Input::StreamAck { sequence } => self.on_stream_ack(&mut step, sequence),
+            Input::StreamRefused { sequence } => self.on_stream_refused(&mut step, sequence),
+            Input::PushPull { from, remote } => return self.merge(&mut step, from, &remote),
+            Input::Tick => self.tick(&mut step),
+            Input::Update { meta } => return self.update_meta(meta),
+            Input::Challenge { node } => self.challenge(&mut step, node),
+            Input::FastProbe(input) => self.handle_fast_probe_input(now, input),
+            Input::Leave => self.leave(&mut step),
         }
         Ok(())
     }
 
     /// Returns when the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Time {
-        let regular = self.schedule.gossip.min(self.probes.deadline());
+        let periodic = self.schedule.gossip.min(self.probes.deadline());
         let others = [
             self.schedule.push_pull,
             self.members.next_suspicion().map(|(end, _)| end),
-            self.claims.deadline(),
-            self.witnessing.next_beat,
+            self.name_claims.deadline(),
+            self.fast_prober.next_beat,
         ];
-        others.into_iter().flatten().fold(regular, Time::min)
+        others.into_iter().flatten().fold(periodic, Time::min)
     }
 
     /// Returns the local node.
@@ -356,14 +357,14 @@ impl Swim {
 
     /// Iterates over all known nodes and their states: the local node first, the others in no
     /// particular order.
-    pub fn nodes(&self) -> impl Iterator<Item = (&Node, State)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (&Node, SwimState)> {
         self.members
             .iter()
             .map(|record| (&record.node, record.state()))
     }
 
     /// Looks up a node, its state and its incarnation by name.
-    pub fn find(&self, name: &str) -> Option<(&Node, State, u32)> {
+    pub fn find(&self, name: &str) -> Option<(&Node, SwimState, u32)> {
         let (_, record) = self.members.by_name(name)?;
         Some((&record.node, record.state(), record.incarnation))
     }
@@ -379,15 +380,15 @@ impl Swim {
 
     /// Whether no peer has been heard for several probe intervals. Any live, reachable peer would
     /// have been heard by then, and none would have been declared failed yet.
-    pub fn is_silent(&self, now: Time) -> bool {
-        now.saturating_sub(self.heard) > self.config.probe_interval * SILENT_PROBES
+    pub fn is_isolated(&self, now: Time) -> bool {
+        now.saturating_sub(self.last_heard) > self.config.probe_interval * ISOLATION_PROBES
     }
 
     /// Whether a node at `ip` was denied `name` because its current holder still responds.
-    pub fn refuses(&self, name: &str, ip: std::net::IpAddr) -> bool {
+    pub fn rejected_name_claim(&self, name: &str, ip: std::net::IpAddr) -> bool {
         let known = self.members.by_name(name);
-        let there = known.is_some_and(|(_, record)| record.node.address.ip() == ip);
-        !there && self.claims.refuses(name, ip)
+        let is_holder = known.is_some_and(|(_, record)| record.node.address.ip() == ip);
+        !is_holder && self.name_claims.is_rejected(name, ip)
     }
 
     /// Whether peers report that another node holds this node's name. Messages sent under that name
@@ -397,78 +398,83 @@ impl Swim {
     }
 
     /// Returns the failure counters.
-    pub fn troubles(&self) -> Troubles {
-        self.troubles
+    pub fn failure_counts(&self) -> FailureCounts {
+        self.failures
     }
 
     /// Returns the Lifeguard local health score, from 0 (healthy) to 7.
     pub fn health_score(&self) -> u32 {
-        self.score
+        self.health_score
     }
 
     /// Returns how many times each broadcast is sent at the current pool size.
-    pub fn transmits_max(&self) -> u32 {
-        self.config.transmits_max(self.len())
+    pub fn retransmit_limit(&self) -> u32 {
+        self.config.retransmit_limit(self.len())
     }
 
-    fn message(&mut self, turn: &mut Turn<'_>, from: SocketAddr, message: &Message<'_>) {
+    fn handle_message(
+        &mut self,
+        step: &mut StepContext<'_>,
+        from: SocketAddr,
+        message: &Message<'_>,
+    ) {
         match message {
-            Message::Ping(ping) => self.pinged(turn, from, ping),
-            Message::IndirectPing(ask) => self.asked(turn, from, ask),
-            Message::Ack(ack) => self.acked(turn, ack),
+            Message::Ping(ping) => self.on_ping(step, from, ping),
+            Message::IndirectPing(request) => self.on_indirect_ping(step, from, request),
+            Message::Ack(ack) => self.on_ack(step, ack),
             Message::Nack { sequence } => {
-                self.probes.nacked(*sequence);
-                self.witnessing.nacked(*sequence);
+                self.probes.on_nack(*sequence);
+                self.fast_prober.on_nack(*sequence);
             }
-            Message::Suspect(accusation) => self.suspect(turn, accusation),
-            Message::Alive(alive) => self.alive(turn, alive),
-            Message::Dead(accusation) => self.dead(turn, accusation),
-            Message::User(octets) => turn.event(Event::User { from, octets }),
+            Message::Suspect(accusation) => self.on_suspect(step, accusation),
+            Message::Alive(alive) => self.on_alive(step, alive),
+            Message::Dead(accusation) => self.on_dead(step, accusation),
+            Message::User(bytes) => step.notify(Event::User { from, bytes }),
         }
     }
 
-    fn tick(&mut self, turn: &mut Turn<'_>) {
-        let late = turn.now.saturating_sub(self.deadline());
-        if late > self.config.probe_interval {
+    fn tick(&mut self, step: &mut StepContext<'_>) {
+        let lag = step.now.saturating_sub(self.deadline());
+        if lag > self.config.probe_interval {
             // This process was stalled. Extend the deadlines, so that the stall is not blamed on
             // peers.
-            self.members.postpone_suspicions(late);
-            self.probes.postpone(late);
-            self.claims.postpone(late);
+            self.members.postpone_suspicions(lag);
+            self.probes.postpone(lag);
+            self.name_claims.postpone(lag);
         }
-        self.probe_tick(turn);
-        self.claim_tick(turn);
-        self.witness_tick(turn);
+        self.probe_tick(step);
+        self.claim_tick(step);
+        self.fast_probe_tick(step);
         while let Some((end, slot)) = self.members.next_suspicion() {
-            if end > turn.now {
+            if end > step.now {
                 break;
             }
-            self.declare_dead(turn, slot);
+            self.declare_dead(step, slot);
         }
-        if self.schedule.gossip <= turn.now {
+        if self.schedule.gossip <= step.now {
             self.schedule.gossip =
-                next(self.schedule.gossip, self.config.gossip_interval, turn.now);
-            self.gossip(turn);
-            self.catch_up(turn.now);
+                next_due(self.schedule.gossip, self.config.gossip_interval, step.now);
+            self.gossip(step);
+            self.hasten_push_pull(step.now);
         }
-        if self.schedule.push_pull.is_some_and(|due| due <= turn.now) {
-            self.push_pull(turn);
+        if self.schedule.push_pull.is_some_and(|due| due <= step.now) {
+            self.push_pull(step);
         }
     }
 
     /// Whether a warning about unusual input may be logged. Limited to once a minute, so that a
     /// peer cannot fill the disk.
     fn may_log(&mut self, now: Time) -> bool {
-        let may = self.quiet_until <= now;
-        if may {
+        let allowed = self.quiet_until <= now;
+        if allowed {
             self.quiet_until = now + Duration::from_secs(60);
         }
-        may
+        allowed
     }
 }
 
 /// Returns the next due time of a periodic task. Missed runs are skipped.
-fn next(due: Time, interval: Duration, now: Time) -> Time {
+fn next_due(due: Time, interval: Duration, now: Time) -> Time {
     let next = due + interval;
     if next > now { next } else { now + interval }
 }

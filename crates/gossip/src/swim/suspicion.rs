@@ -5,53 +5,53 @@
 
 use std::time::Duration;
 
-use super::{Config, Name};
+use super::{Name, SwimConfig};
 use crate::actions::Time;
 
 /// The bounds of the suspicion timeout for a given pool size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct SuspicionBounds {
     /// Number of confirmations that shorten the timeout; 0 if the pool is too small to provide
     /// them.
     pub confirmations: u32,
     /// The timeout with all confirmations.
-    pub least: Duration,
+    pub min: Duration,
     /// The timeout without any confirmation.
-    pub most: Duration,
+    pub max: Duration,
 }
 
-impl Bounds {
+impl SuspicionBounds {
     /// Computes the bounds for a pool of `nodes`, including known dead ones.
-    pub fn new(config: &Config, nodes: usize) -> Self {
+    pub fn new(config: &SwimConfig, nodes: usize) -> Self {
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
         // Truncate the scale to three decimals as peers do, so that all agree on the deadline.
-        let scale = (count(nodes).log10().max(1.0) * 1_000.0).floor() / 1_000.0;
-        let least = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
-        let most = least.saturating_mul(config.suspicion_max_multiplier.max(1));
+        let scale = (node_count_as_f64(nodes).log10().max(1.0) * 1_000.0).floor() / 1_000.0;
+        let min = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
+        let most = min.saturating_mul(config.suspicion_max_multiplier.max(1));
         Self {
             confirmations,
-            least,
-            most: if confirmations == 0 { least } else { most },
+            min,
+            max: if confirmations == 0 { min } else { most },
         }
     }
 
     /// Returns the timeout after `confirmed` confirmations.
     pub fn timeout(&self, confirmed: u32) -> Duration {
         if confirmed == 0 {
-            return self.most;
+            return self.max;
         }
         let share = f64::from(confirmed.saturating_add(1)).ln()
             / f64::from(self.confirmations.saturating_add(1)).ln();
-        let cut = (self.most.saturating_sub(self.least)).mul_f64(share.clamp(0.0, 1.0));
-        let millis = self.most.saturating_sub(cut).as_millis();
-        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).max(self.least)
+        let reduction = (self.max.saturating_sub(self.min)).mul_f64(share.clamp(0.0, 1.0));
+        let millis = self.max.saturating_sub(reduction).as_millis();
+        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).max(self.min)
     }
 }
 
 /// Converts a node count to a float of at least 1, for a logarithm.
-fn count(nodes: usize) -> f64 {
+fn node_count_as_f64(nodes: usize) -> f64 {
     f64::from(u32::try_from(nodes.max(1)).unwrap_or(u32::MAX))
 }
 
@@ -59,14 +59,14 @@ fn count(nodes: usize) -> f64 {
 #[derive(Clone, Debug)]
 pub(super) struct Suspicion {
     started: Time,
-    bounds: Bounds,
+    bounds: SuspicionBounds,
     /// The first accuser, then the nodes that confirmed: at most `bounds.confirmations` more.
     accusers: Vec<Name>,
 }
 
 impl Suspicion {
     /// Starts a suspicion raised by `from`.
-    pub(super) fn new(now: Time, from: Name, bounds: Bounds) -> Self {
+    pub(super) fn new(now: Time, from: Name, bounds: SuspicionBounds) -> Self {
         Self {
             started: now,
             bounds,
@@ -77,12 +77,12 @@ impl Suspicion {
     /// Records a confirmation and returns whether it counts: `from` must be a new accuser, and more
     /// must be needed.
     pub(super) fn confirm(&mut self, from: &str) -> bool {
-        let counts = self.confirmed() < self.bounds.confirmations
+        let is_counted = self.confirmed() < self.bounds.confirmations
             && self.accusers.iter().all(|known| **known != *from);
-        if counts {
+        if is_counted {
             self.accusers.push(from.into());
         }
-        counts
+        is_counted
     }
 
     /// Returns when the suspect is declared dead.
@@ -104,8 +104,8 @@ impl Suspicion {
 mod tests {
     use super::*;
 
-    fn seconds(bounds: Bounds) -> (u32, f64, f64) {
-        let (least, most) = (bounds.least.as_secs_f64(), bounds.most.as_secs_f64());
+    fn seconds(bounds: SuspicionBounds) -> (u32, f64, f64) {
+        let (least, most) = (bounds.min.as_secs_f64(), bounds.max.as_secs_f64());
         (bounds.confirmations, least, most)
     }
 
@@ -113,7 +113,7 @@ mod tests {
     fn small_pools_do_not_wait_for_confirmations() {
         for nodes in 0..=3 {
             assert_eq!(
-                seconds(Bounds::new(&Config::lan(), nodes)),
+                seconds(SuspicionBounds::new(&SwimConfig::lan(), nodes)),
                 (0, 4.0, 4.0),
                 "{nodes} nodes"
             );
@@ -121,21 +121,21 @@ mod tests {
     }
 
     #[test]
-    fn bounds_grow_with_the_digits_of_the_pool() {
+    fn bounds_scale_with_log_of_pool_size() {
         for (nodes, least) in [(4, 4.0), (10, 4.0), (20, 5.204), (100, 8.0), (1_000, 12.0)] {
-            let bounds = Bounds::new(&Config::lan(), nodes);
+            let bounds = SuspicionBounds::new(&SwimConfig::lan(), nodes);
             assert_eq!(bounds.confirmations, 2);
             assert!(
-                (bounds.least.as_secs_f64() - least).abs() < 0.005,
+                (bounds.min.as_secs_f64() - least).abs() < 0.005,
                 "{nodes} nodes: {bounds:?}"
             );
-            assert_eq!(bounds.most, bounds.least * 6);
+            assert_eq!(bounds.max, bounds.min * 6);
         }
     }
 
     #[test]
     fn each_confirmation_shortens_the_wait() {
-        let bounds = Bounds::new(&Config::lan(), 9);
+        let bounds = SuspicionBounds::new(&SwimConfig::lan(), 9);
         let waits: Vec<_> = (0..=3).map(|confirmed| bounds.timeout(confirmed)).collect();
         assert_eq!(
             waits,
@@ -144,8 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn an_accuser_counts_once_and_the_first_not_at_all() {
-        let bounds = Bounds::new(&Config::lan(), 9);
+    fn only_new_accusers_count_as_confirmations() {
+        let bounds = SuspicionBounds::new(&SwimConfig::lan(), 9);
         let mut suspicion = Suspicion::new(Duration::ZERO, "a".into(), bounds);
         assert!(!suspicion.confirm("a"));
         assert_eq!(suspicion.deadline(), Duration::from_secs(24));

@@ -24,13 +24,13 @@ pub const BUILD: &str = "1.8.7:herald";
 pub const RAFT_STOPPED: &str = "raft_stopped";
 
 /// Returns the Consul release in `BUILD`, such as `1.8.7`.
-pub fn release() -> &'static str {
+pub fn consul_release() -> &'static str {
     let (release, _) = BUILD.split_once(':').unwrap_or((BUILD, ""));
     release
 }
 
 /// Prefix of the `impl` tag of herald agents. The herald version follows.
-const IMPLEMENTATION: &str = "herald/";
+const HERALD_IMPL_PREFIX: &str = "herald/";
 /// Role of a server.
 const ROLE_SERVER: &str = "consul";
 /// Role of a client agent.
@@ -42,7 +42,7 @@ const RAFT_VERSION: &str = "3";
 
 /// The properties of this agent that its tags advertise.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Agent {
+pub struct AgentTags {
     /// The node name.
     pub node: NodeName,
     /// The node ID.
@@ -52,12 +52,12 @@ pub struct Agent {
     /// Version of herald, as in `0.1.0`.
     pub version: String,
     /// The server tags; `None` for a client agent.
-    pub server: Option<AgentServer>,
+    pub server: Option<ServerTags>,
 }
 
 /// The additional tags of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AgentServer {
+pub struct ServerTags {
     /// The server RPC port. Default 8300.
     pub port: u16,
     /// The WAN gossip port, advertised in the LAN pool; `None` if WAN gossip is disabled. Default
@@ -71,14 +71,14 @@ pub struct AgentServer {
     /// use. Default false.
     pub tls: bool,
     /// The newest command kind that the server can apply.
-    pub commands: u16,
+    pub max_command_kind: u16,
 }
 
-impl Agent {
+impl AgentTags {
     /// Returns the tags for the LAN pool.
     pub fn lan_tags(&self) -> Tags {
         let Some(server) = &self.server else {
-            return self.common(ROLE_CLIENT);
+            return self.common_tags(ROLE_CLIENT);
         };
         let mut tags = self.server_tags(server);
         if let Some(port) = server.wan_join_port {
@@ -97,14 +97,14 @@ impl Agent {
         format!("{}.{}", self.node, self.datacenter)
     }
 
-    fn common(&self, role: &str) -> Tags {
+    fn common_tags(&self, role: &str) -> Tags {
         let own = [
             // Access control is off.
             ("acls", "0".to_owned()),
             ("build", BUILD.to_owned()),
             ("dc", self.datacenter.to_string()),
             ("id", self.id.to_string()),
-            ("impl", format!("{IMPLEMENTATION}{}", self.version)),
+            ("impl", format!("{HERALD_IMPL_PREFIX}{}", self.version)),
             ("role", role.to_owned()),
             ("segment", String::new()),
         ];
@@ -113,23 +113,23 @@ impl Agent {
         all.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
-    fn server_tags(&self, server: &AgentServer) -> Tags {
+    fn server_tags(&self, server: &ServerTags) -> Tags {
         let flag = |set: bool| set.then(|| "1".to_owned());
         let expect = (server.expect > 0).then(|| server.expect.to_string());
-        let further = [
+        let extra = [
             ("bootstrap", flag(server.bootstrap)),
-            ("cmd", Some(server.commands.to_string())),
+            ("cmd", Some(server.max_command_kind.to_string())),
             ("expect", expect),
             ("ft_fs", flag(true)),
             ("port", Some(server.port.to_string())),
             ("raft_vsn", Some(RAFT_VERSION.to_owned())),
             ("use_tls", flag(server.tls)),
         ];
-        let further = further.into_iter();
-        let further = further.filter_map(|(name, value)| Some((name.to_owned(), value?)));
-        self.common(ROLE_SERVER)
+        let extra = extra.into_iter();
+        let extra = extra.filter_map(|(name, value)| Some((name.to_owned(), value?)));
+        self.common_tags(ROLE_SERVER)
             .into_iter()
-            .chain(further)
+            .chain(extra)
             .collect()
     }
 }
@@ -138,7 +138,7 @@ impl Agent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
-    /// The member claims to be a server, of any implementation. [`Server::of`] checks whether it is
+    /// The member claims to be a server, of any implementation. [`Server::from_tags`] checks whether it is
     /// usable as one.
     Server,
     /// A client agent.
@@ -149,8 +149,8 @@ pub enum Role {
 
 impl Role {
     /// Parses the `role` tag.
-    pub fn of(tags: &Tags) -> Self {
-        match text(tags, "role") {
+    pub fn from_tags(tags: &Tags) -> Self {
+        match tag_value(tags, "role") {
             ROLE_SERVER => Self::Server,
             ROLE_CLIENT => Self::Client,
             _ => Self::Unknown,
@@ -160,22 +160,22 @@ impl Role {
 
 /// Whether the member with `tags` runs herald.
 pub fn is_herald(tags: &Tags) -> bool {
-    text(tags, "impl").starts_with(IMPLEMENTATION)
+    tag_value(tags, "impl").starts_with(HERALD_IMPL_PREFIX)
 }
 
 /// Whether the member with `tags` claims to be a server but does not run herald. The two cannot
 /// replicate to each other.
-pub fn is_foreign_server(tags: &Tags) -> bool {
-    Role::of(tags) == Role::Server && !is_herald(tags)
+pub fn is_non_herald_server(tags: &Tags) -> bool {
+    Role::from_tags(tags) == Role::Server && !is_herald(tags)
 }
 
 /// Returns the node ID in the member's tags, if it is valid.
 pub fn node_id(member: &Member) -> Option<NodeId> {
-    text(&member.tags, "id").parse().ok()
+    tag_value(&member.tags, "id").parse().ok()
 }
 
 /// Returns the value of a tag. A missing tag is equivalent to an empty one everywhere.
-pub(super) fn text<'t>(tags: &'t Tags, name: &str) -> &'t str {
+pub(super) fn tag_value<'t>(tags: &'t Tags, name: &str) -> &'t str {
     tags.get(name).map(String::as_str).unwrap_or_default()
 }
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use herald_types::{Datacenter, Member, MemberStatus, NodeId};
 
-use super::{IMPLEMENTATION, Role, text};
+use super::{HERALD_IMPL_PREFIX, Role, tag_value};
 use crate::node::Tags;
 
 /// A member of a LAN or WAN pool that is usable as a server.
@@ -37,7 +37,7 @@ pub struct Server {
     /// The implementation, such as `herald/0.1.0`; empty if not advertised.
     pub implementation: String,
     /// The newest command kind that the server can apply, if advertised.
-    pub commands: Option<u16>,
+    pub max_command_kind: Option<u16>,
     /// The member's status in the pool.
     pub status: MemberStatus,
 }
@@ -59,7 +59,7 @@ impl Build {
     pub fn find(text: &str) -> Option<Self> {
         let mut rest = text;
         loop {
-            rest = rest.get(rest.find(|letter: char| letter.is_ascii_digit())?..)?;
+            rest = rest.get(rest.find(|character: char| character.is_ascii_digit())?..)?;
             if let Some([major, minor, patch]) = three_numbers(rest) {
                 return Some(Self {
                     major: major.parse().ok()?,
@@ -67,7 +67,7 @@ impl Build {
                     patch: patch.parse().ok()?,
                 });
             }
-            let after = rest.find(|letter: char| !letter.is_ascii_digit())?;
+            let after = rest.find(|character: char| !character.is_ascii_digit())?;
             rest = rest.get(after..)?;
         }
     }
@@ -83,7 +83,7 @@ fn three_numbers(text: &str) -> Option<[&str; 3]> {
 
 /// Splits `text` into its leading digits, at least one, and the rest.
 fn digits(text: &str) -> Option<(&str, &str)> {
-    let end = text.find(|letter: char| !letter.is_ascii_digit());
+    let end = text.find(|character: char| !character.is_ascii_digit());
     let (digits, rest) = text.split_at_checked(end.unwrap_or(text.len()))?;
     (!digits.is_empty()).then_some((digits, rest))
 }
@@ -93,31 +93,34 @@ impl Server {
     ///
     /// The role, port, protocol version, release and datacenter are required. Any numeric tag that
     /// is present must parse.
-    pub fn of(member: &Member) -> Option<Self> {
-        Self::read(&member.name, member.address, &member.tags, member.status)
+    pub fn from_member(member: &Member) -> Option<Self> {
+        Self::parse(&member.name, member.address, &member.tags, member.status)
     }
 
-    /// Like [`Server::of`], for a node that is not a member yet.
-    pub fn read(name: &str, ip: IpAddr, tags: &Tags, status: MemberStatus) -> Option<Self> {
-        if Role::of(tags) != Role::Server || !extras_are_sound(tags) {
+    /// Like [`Server::from_member`], for a node that is not a member yet.
+    pub fn parse(name: &str, ip: IpAddr, tags: &Tags, status: MemberStatus) -> Option<Self> {
+        if Role::from_tags(tags) != Role::Server || !extra_tags_are_valid(tags) {
             return None;
         }
-        let port = text(tags, "port").parse().ok().filter(|port| *port != 0)?;
+        let port = tag_value(tags, "port")
+            .parse()
+            .ok()
+            .filter(|port| *port != 0)?;
         Some(Self {
             name: name.to_owned(),
-            id: text(tags, "id").parse().ok(),
-            datacenter: text(tags, "dc").parse().ok()?,
+            id: tag_value(tags, "id").parse().ok(),
+            datacenter: tag_value(tags, "dc").parse().ok()?,
             address: SocketAddr::new(ip, port),
-            wan_join_port: optional(tags, "wan_join_port")?,
+            wan_join_port: parse_optional(tags, "wan_join_port")?,
             bootstrap: tags.contains_key("bootstrap"),
-            expect: optional(tags, "expect")?.unwrap_or(0),
-            build: Build::find(text(tags, "build"))?,
-            protocol: text(tags, "vsn").parse().ok()?,
-            raft_version: optional(tags, "raft_vsn")?.unwrap_or(0),
+            expect: parse_optional(tags, "expect")?.unwrap_or(0),
+            build: Build::find(tag_value(tags, "build"))?,
+            protocol: tag_value(tags, "vsn").parse().ok()?,
+            raft_version: parse_optional(tags, "raft_vsn")?.unwrap_or(0),
             read_replica: tags.contains_key("nonvoter") || tags.contains_key("read_replica"),
             tls: tags.contains_key("use_tls"),
-            implementation: text(tags, "impl").to_owned(),
-            commands: optional(tags, "cmd")?,
+            implementation: tag_value(tags, "impl").to_owned(),
+            max_command_kind: parse_optional(tags, "cmd")?,
             status,
         })
     }
@@ -125,7 +128,7 @@ impl Server {
     /// Whether the server runs herald. Other servers are not peers: they receive no replication,
     /// get no catalog entry, and are never called by a herald server.
     pub fn is_herald(&self) -> bool {
-        self.implementation.starts_with(IMPLEMENTATION)
+        self.implementation.starts_with(HERALD_IMPL_PREFIX)
     }
 
     /// Returns the node name: the name in the pool without its datacenter suffix, if any.
@@ -142,7 +145,7 @@ impl Server {
     clippy::option_option,
     reason = "read with `?`: missing is fine, broken is not"
 )]
-fn optional<T: std::str::FromStr>(tags: &Tags, name: &str) -> Option<Option<T>> {
+fn parse_optional<T: std::str::FromStr>(tags: &Tags, name: &str) -> Option<Option<T>> {
     match tags.get(name) {
         None => Some(None),
         Some(text) => text.parse().ok().map(Some),
@@ -150,7 +153,7 @@ fn optional<T: std::str::FromStr>(tags: &Tags, name: &str) -> Option<Option<T>> 
 }
 
 /// Checks that feature tags (`ft_`) are numbers and segment addresses (`sl_`) have a port.
-fn extras_are_sound(tags: &Tags) -> bool {
+fn extra_tags_are_valid(tags: &Tags) -> bool {
     tags.iter().all(|(name, value)| {
         if name.starts_with("ft_") {
             value.parse::<i64>().is_ok()

@@ -3,8 +3,8 @@ use herald_types::MemberStatus;
 
 const ID: &str = "204be26b-3673-d00d-0bce-ad280c546c67";
 
-fn agent(server: Option<AgentServer>) -> Agent {
-    Agent {
+fn agent(server: Option<ServerTags>) -> AgentTags {
+    AgentTags {
         node: "n1".parse().unwrap(),
         id: ID.parse().unwrap(),
         datacenter: "dc1".parse().unwrap(),
@@ -13,14 +13,14 @@ fn agent(server: Option<AgentServer>) -> Agent {
     }
 }
 
-fn server() -> AgentServer {
-    AgentServer {
+fn server() -> ServerTags {
+    ServerTags {
         port: 8300,
         wan_join_port: Some(8302),
         bootstrap: true,
         expect: 0,
         tls: false,
-        commands: 2,
+        max_command_kind: 2,
     }
 }
 
@@ -42,7 +42,7 @@ fn member(name: &str, tags: Tags) -> Member {
 }
 
 /// Returns the tags of a Consul 1.8.7 server with `changes` applied. An empty value removes a tag.
-fn foreign(changes: &[(&str, &str)]) -> Tags {
+fn consul_server_tags(changes: &[(&str, &str)]) -> Tags {
     let tags = [
         ("acls", "0"),
         ("bootstrap", "1"),
@@ -71,7 +71,7 @@ fn foreign(changes: &[(&str, &str)]) -> Tags {
 }
 
 #[test]
-fn a_server_says_what_consul_servers_say_and_what_it_is() {
+fn server_advertises_consul_tags_plus_its_own() {
     let expected = [
         "acls=0",
         "bootstrap=1",
@@ -98,8 +98,8 @@ fn a_server_says_what_consul_servers_say_and_what_it_is() {
 }
 
 #[test]
-fn a_server_tells_how_many_it_waits_for_and_that_it_wants_tls() {
-    let tags = agent(Some(AgentServer {
+fn server_advertises_expect_and_tls() {
+    let tags = agent(Some(ServerTags {
         bootstrap: false,
         expect: 3,
         tls: true,
@@ -133,33 +133,33 @@ fn a_client_has_no_port_and_is_not_in_the_wan_pool() {
 }
 
 #[test]
-fn all_tags_fit_into_what_a_member_may_say() {
-    let own = Agent {
+fn largest_tags_fit_the_meta_limit() {
+    let own = AgentTags {
         datacenter: "d".repeat(63).parse().unwrap(),
         version: "100.100.100-alpha.100".into(),
-        ..agent(Some(AgentServer {
+        ..agent(Some(ServerTags {
             port: u16::MAX,
             wan_join_port: Some(u16::MAX),
             expect: u32::MAX,
             tls: true,
-            commands: u16::MAX,
+            max_command_kind: u16::MAX,
             ..server()
         }))
     };
     // A string's header is one byte up to length 31 and three beyond. The map's prefix takes four.
-    let octets = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
+    let bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
     let sum: usize = tags
         .iter()
-        .map(|(name, value)| octets(name) + octets(value))
+        .map(|(name, value)| bytes(name) + bytes(value))
         .sum();
     assert!(sum + 4 <= 512, "{sum}");
 }
 
 #[test]
-fn own_tags_read_as_a_server_of_herald() {
+fn own_tags_parse_as_a_herald_server() {
     let own = agent(Some(server()));
-    let read = Server::of(&member("n1", own.lan_tags())).unwrap();
+    let read = Server::from_member(&member("n1", own.lan_tags())).unwrap();
     assert!(read.is_herald());
     assert_eq!(read.id, Some(own.id));
     assert_eq!(read.datacenter, own.datacenter);
@@ -170,14 +170,14 @@ fn own_tags_read_as_a_server_of_herald() {
     assert_eq!((read.protocol, read.raft_version), (2, 3));
     assert_eq!((read.tls, read.read_replica), (false, false));
     assert_eq!(read.implementation, "herald/0.1.0");
-    assert_eq!(read.commands, Some(2));
+    assert_eq!(read.max_command_kind, Some(2));
     assert_eq!(read.node(), "n1");
-    let wan = Server::of(&member(&own.wan_name(), own.wan_tags().unwrap())).unwrap();
+    let wan = Server::from_member(&member(&own.wan_name(), own.wan_tags().unwrap())).unwrap();
     assert_eq!((wan.node(), wan.name.as_str()), ("n1", "n1.dc1"));
 }
 
 #[test]
-fn servers_of_consul_are_servers_but_not_of_herald() {
+fn consul_servers_parse_as_non_herald_servers() {
     for changes in [
         &[][..],
         &[("bootstrap", ""), ("expect", "3")],
@@ -195,17 +195,17 @@ fn servers_of_consul_are_servers_but_not_of_herald() {
         &[("build", "2.0.0-rust:abc")],
         &[("grpc_port", "8502"), ("ft_si", "1"), ("read_replica", "1")],
     ] {
-        let read = Server::of(&member("s1", foreign(changes))).unwrap();
+        let read = Server::from_member(&member("s1", consul_server_tags(changes))).unwrap();
         assert!(!read.is_herald(), "{changes:?}");
-        assert!(is_foreign_server(&foreign(changes)));
+        assert!(is_non_herald_server(&consul_server_tags(changes)));
     }
     let changes = [("nonvoter", "1"), ("use_tls", "1"), ("expect", "5")];
-    let read = Server::of(&member("s1", foreign(&changes))).unwrap();
+    let read = Server::from_member(&member("s1", consul_server_tags(&changes))).unwrap();
     assert_eq!((read.read_replica, read.tls, read.expect), (true, true, 5));
 }
 
 #[test]
-fn whoever_says_something_unreadable_is_no_server() {
+fn member_with_malformed_tags_is_not_a_server() {
     for (name, value) in [
         ("role", "node"),
         ("role", ""),
@@ -228,14 +228,14 @@ fn whoever_says_something_unreadable_is_no_server() {
         ("sl_alpha", "10.0.0.1"),
         ("cmd", "all"),
     ] {
-        let read = Server::of(&member("s1", foreign(&[(name, value)])));
+        let read = Server::from_member(&member("s1", consul_server_tags(&[(name, value)])));
         assert_eq!(read, None, "{name}={value}");
     }
-    assert_eq!(Server::of(&member("plain", Tags::new())), None);
+    assert_eq!(Server::from_member(&member("plain", Tags::new())), None);
 }
 
 #[test]
-fn releases_are_found_wherever_they_stand_and_compare_by_age() {
+fn build_is_found_anywhere_and_ordered_numerically() {
     let build = |major, minor, patch| {
         Some(Build {
             major,
@@ -260,16 +260,20 @@ fn releases_are_found_wherever_they_stand_and_compare_by_age() {
 }
 
 #[test]
-fn roles_are_told_apart_by_their_word() {
-    let role = |role: &str| <&str>::from(Role::of(&[("role".to_owned(), role.to_owned())].into()));
+fn role_tag_is_parsed() {
+    let role = |role: &str| {
+        <&str>::from(Role::from_tags(
+            &[("role".to_owned(), role.to_owned())].into(),
+        ))
+    };
     assert_eq!(role("consul"), "server");
     assert_eq!(role("node"), "client");
     assert_eq!(role("web"), "unknown");
-    assert_eq!(Role::of(&Tags::new()), Role::Unknown);
+    assert_eq!(Role::from_tags(&Tags::new()), Role::Unknown);
 }
 
 #[test]
-fn ids_that_are_none_are_not_told() {
+fn invalid_node_id_is_ignored() {
     let with = |id: &str| node_id(&member("n1", [("id".to_owned(), id.to_owned())].into()));
     assert_eq!(with(ID).map(|id| id.to_string()), Some(ID.to_owned()));
     assert_eq!(with("7"), None);

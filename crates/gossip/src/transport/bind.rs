@@ -7,13 +7,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
 /// Number of ephemeral ports to try, in case UDP finds the one picked for TCP taken.
-const PORT_TRIES: usize = 64;
+const MAX_PORT_ATTEMPTS: usize = 64;
 
 /// The TCP listen backlog.
 const BACKLOG: i32 = 256;
 
 /// The requested UDP receive buffer size: enough for a few thousand members responding at once.
-const RECEIVE_OCTETS: usize = 2 * 1_024 * 1_024;
+const RECEIVE_BUFFER_BYTES: usize = 2 * 1_024 * 1_024;
 
 /// The sockets of a pool.
 #[derive(Debug)]
@@ -21,14 +21,14 @@ pub(crate) struct Sockets {
     /// The address that both are bound to.
     pub(crate) address: SocketAddr,
     /// For packets.
-    pub(crate) datagrams: Datagrams,
+    pub(crate) datagrams: PacketSocket,
     /// For streams.
     pub(crate) listener: TcpListener,
 }
 
 /// The UDP socket of a pool.
 #[derive(Debug)]
-pub(crate) struct Datagrams {
+pub(crate) struct PacketSocket {
     receiver: UdpSocket,
     /// A second, non-blocking handle to the socket. Sending never waits: a packet that the kernel
     /// cannot accept immediately is dropped, as UDP allows.
@@ -41,7 +41,11 @@ pub(crate) struct Datagrams {
 /// # Errors
 /// The port is in use, or the address does not belong to this machine.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
-    let mut tries = if address.port() == 0 { PORT_TRIES } else { 1 };
+    let mut tries = if address.port() == 0 {
+        MAX_PORT_ATTEMPTS
+    } else {
+        1
+    };
     loop {
         tries -= 1;
         match bind_both(address) {
@@ -51,7 +55,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
     }
 }
 
-impl Datagrams {
+impl PacketSocket {
     /// Waits until the socket may be readable.
     pub(crate) async fn ready(&self) -> io::Result<()> {
         self.receiver.readable().await
@@ -59,12 +63,12 @@ impl Datagrams {
 
     /// Receives one datagram into `buffer` without waiting. Returns its length and sender.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (octets, from) = self.receiver.try_recv_from(buffer)?;
-        Ok((octets, canonical(from)))
+        let (bytes, from) = self.receiver.try_recv_from(buffer)?;
+        Ok((bytes, canonical(from)))
     }
 
     /// Sends one datagram without waiting.
-    pub(crate) fn send(&self, octets: &[u8], to: SocketAddr) -> io::Result<()> {
+    pub(crate) fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
         let to = match to {
             // An IPv6 socket reaches IPv4 peers only through mapped addresses.
             SocketAddr::V4(v4) if self.is_ipv6 => {
@@ -73,7 +77,7 @@ impl Datagrams {
             }
             to => to,
         };
-        self.sender.send_to(octets, to).map(drop)
+        self.sender.send_to(bytes, to).map(drop)
     }
 }
 
@@ -94,9 +98,9 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let datagrams = socket(address, Type::DGRAM, Protocol::UDP)?;
     datagrams.bind(&address.into())?;
     // Best effort: an unprivileged process gets what the system allows.
-    let _ = datagrams.set_recv_buffer_size(RECEIVE_OCTETS);
+    let _ = datagrams.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
     let sender = std::net::UdpSocket::from(datagrams);
-    let datagrams = Datagrams {
+    let datagrams = PacketSocket {
         receiver: UdpSocket::from_std(sender.try_clone()?)?,
         sender,
         is_ipv6: address.is_ipv6(),
@@ -123,7 +127,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_free_port_is_free_for_both() {
+    async fn ephemeral_port_is_shared_by_udp_and_tcp() {
         let sockets = bind("127.0.21.200:0".parse().unwrap()).unwrap();
         assert_ne!(sockets.address.port(), 0);
         let datagrams = sockets.datagrams.receiver.local_addr().unwrap();
@@ -132,21 +136,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_whose_datagrams_somebody_else_takes_is_refused() {
+    async fn bind_fails_if_udp_port_is_taken() {
         let other = std::net::UdpSocket::bind("127.0.21.201:0").unwrap();
         let error = bind(other.local_addr().unwrap()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
     #[tokio::test]
-    async fn a_second_pool_on_the_port_is_refused() {
+    async fn bind_fails_if_another_pool_has_the_port() {
         let first = bind("127.0.21.202:0".parse().unwrap()).unwrap();
         let error = bind(first.address).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
     #[tokio::test]
-    async fn the_unspecified_address_of_ipv6_reaches_ipv4() {
+    async fn ipv6_wildcard_reaches_ipv4_peers() {
         let Ok(sockets) = bind("[::]:0".parse().unwrap()) else {
             return; // A machine without IPv6.
         };
@@ -154,8 +158,8 @@ mod tests {
         let peer_address = peer.local_addr().unwrap();
         sockets.datagrams.send(b"x", peer_address).unwrap();
         let mut buffer = [0; 8];
-        let (octets, from) = peer.recv_from(&mut buffer).await.unwrap();
-        assert_eq!(octets, 1);
+        let (bytes, from) = peer.recv_from(&mut buffer).await.unwrap();
+        assert_eq!(bytes, 1);
         let to = SocketAddr::new("127.0.0.1".parse().unwrap(), sockets.address.port());
         peer.send_to(b"yz", to).await.unwrap();
         sockets.datagrams.ready().await.unwrap();

@@ -10,10 +10,10 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 /// Maximum number of addresses tried for one name.
-const ADDRESSES_MAX: usize = 64;
+const MAX_ADDRESSES: usize = 64;
 
 /// Maximum length of a target in bytes, including its port.
-const TARGET_OCTETS_MAX: usize = 512;
+const MAX_TARGET_BYTES: usize = 512;
 
 /// Connects to `address` within `limit`.
 ///
@@ -25,7 +25,7 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<Tcp
     let stream = connected.map_err(|error| {
         let cause = match error.kind() {
             io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
-            _ => format!("connect: {}", reason(&error)),
+            _ => format!("connect: {}", go_error_text(&error)),
         };
         io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
     })?;
@@ -44,16 +44,16 @@ pub(crate) async fn resolve(
     port: u16,
     limit: Duration,
 ) -> Result<Vec<SocketAddr>, String> {
-    let (host, port) = split(target, port)?;
+    let (host, port) = split_host_port(target, port)?;
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let looked_up = match timeout(limit, lookup_host((host, port))).await {
         Ok(Ok(looked_up)) => looked_up,
-        Ok(Err(error)) => return Err(format!("lookup {host}: {}", lookup_reason(&error))),
+        Ok(Err(error)) => return Err(format!("lookup {host}: {}", lookup_error_text(&error))),
         Err(_) => return Err(format!("lookup {host}: i/o timeout")),
     };
-    let addresses: Vec<_> = looked_up.unique().take(ADDRESSES_MAX).collect();
+    let addresses: Vec<_> = looked_up.unique().take(MAX_ADDRESSES).collect();
     if addresses.is_empty() {
         return Err(format!("lookup {host}: no such host"));
     }
@@ -62,8 +62,8 @@ pub(crate) async fn resolve(
 
 /// Splits a target into host and port: `10.0.0.1`, `10.0.0.1:8301`, `::1`, `[::1]`, `[::1]:8301`,
 /// `name` or `name:8301`.
-fn split(target: &str, port: u16) -> Result<(&str, u16), String> {
-    if target.is_empty() || target.len() > TARGET_OCTETS_MAX {
+fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
+    if target.is_empty() || target.len() > MAX_TARGET_BYTES {
         return Err(format!("address {target:?}: missing host"));
     }
     if target.parse::<IpAddr>().is_ok() {
@@ -90,17 +90,17 @@ fn split(target: &str, port: u16) -> Result<(&str, u16), String> {
 }
 
 /// Formats an OS error as Go does: without its number, and starting in lower case.
-pub(super) fn reason(error: &io::Error) -> String {
+pub(super) fn go_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
-    let mut letters = text.chars();
-    match letters.next() {
-        Some(first) => first.to_lowercase().chain(letters).collect(),
+    let mut chars = text.chars();
+    match chars.next() {
+        Some(first) => first.to_lowercase().chain(chars).collect(),
         None => "unknown error".to_owned(),
     }
 }
 
-fn lookup_reason(error: &io::Error) -> String {
+fn lookup_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     // These two messages of the system resolver mean that the name does not exist.
     if ["Name or service not known", "No address associated"]
@@ -109,7 +109,7 @@ fn lookup_reason(error: &io::Error) -> String {
     {
         return "no such host".to_owned();
     }
-    reason(error)
+    go_error_text(error)
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_refused_dial_is_told_as_go_tells_it() {
+    async fn dial_error_has_go_format() {
         let error = dial("127.0.0.1:1".parse().unwrap(), Duration::from_secs(5)).await;
         assert_eq!(
             error.unwrap_err().to_string(),
@@ -143,7 +143,10 @@ mod tests {
             (":7", Err("address :7: missing host")),
             ("", Err("address \"\": missing host")),
         ] {
-            assert_eq!(split(target, 8301), split_up.map_err(str::to_owned));
+            assert_eq!(
+                split_host_port(target, 8301),
+                split_up.map_err(str::to_owned)
+            );
         }
     }
 

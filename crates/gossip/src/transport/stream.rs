@@ -12,47 +12,47 @@ use arc_swap::ArcSwapOption;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::dial::reason;
+use super::dial::go_error_text;
 use crate::keyring::Keyring;
-use crate::wire::{Assembler, DropReason, Settings, StreamMessage, seal_stream};
+use crate::wire::{Assembler, DropReason, StreamMessage, WireSettings, seal_stream};
 
 /// Size of the read buffer.
-const READ_OCTETS: usize = 8 * 1_024;
+const READ_BUFFER_BYTES: usize = 8 * 1_024;
 
 /// Maximum bytes buffered across all streams of a pool, counting both received and decoded data. A
 /// few members can send the largest possible message, but 128 untrusted peers cannot exhaust the
 /// machine's memory.
-const HELD_OCTETS_MAX: usize = 128 * 1_024 * 1_024;
+const MAX_BUFFERED_BYTES: usize = 128 * 1_024 * 1_024;
 
 /// Why no message could be read from a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
     /// The peer closed the stream, or the network failed.
-    #[error("{}", reason(.0))]
+    #[error("{}", go_error_text(.0))]
     Io(#[from] io::Error),
     /// The data is not a valid message. The peer is told so.
     #[error(transparent)]
     Dropped(#[from] DropReason),
     /// The pool's streams have exceeded their memory budget. The peer is told so.
-    #[error("streams hold more than {HELD_OCTETS_MAX} octets")]
-    Memory,
+    #[error("streams hold more than {MAX_BUFFERED_BYTES} octets")]
+    MemoryLimit,
 }
 
 /// Reads and writes the streams of a pool. Clones share the keyring and the memory budget.
 #[derive(Clone, Debug)]
-pub(crate) struct Streams {
-    settings: Settings,
+pub(crate) struct StreamCodec {
+    settings: WireSettings,
     keyring: Arc<ArcSwapOption<Keyring>>,
-    held: Arc<AtomicUsize>,
+    buffered_bytes: Arc<AtomicUsize>,
 }
 
-impl Streams {
+impl StreamCodec {
     /// Creates a codec that uses whichever keyring is current, if any.
-    pub(crate) fn new(settings: Settings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
+    pub(crate) fn new(settings: WireSettings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
         Self {
             settings,
             keyring,
-            held: Arc::default(),
+            buffered_bytes: Arc::default(),
         }
     }
 
@@ -60,26 +60,26 @@ impl Streams {
     ///
     /// # Errors
     /// The stream ended early, was invalid, or exceeded the memory budget.
-    pub(crate) async fn read(&self, stream: &mut TcpStream) -> Result<Content, StreamError> {
+    pub(crate) async fn read(&self, stream: &mut TcpStream) -> Result<StreamContent, StreamError> {
         let keyring = self.keyring.load_full();
         let mut assembler = Assembler::new(self.settings.clone(), keyring.as_ref());
-        let mut held = BudgetShare {
-            octets: 0,
-            of: Arc::clone(&self.held),
+        let mut share = BudgetShare {
+            bytes: 0,
+            pool_total: Arc::clone(&self.buffered_bytes),
         };
-        let mut buffer = vec![0; READ_OCTETS];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
-            let octets = stream.read(&mut buffer).await?;
-            if octets == 0 {
+            let bytes = stream.read(&mut buffer).await?;
+            if bytes == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
-            held.add(octets)?;
-            let arrived = buffer.get(..octets).unwrap_or_default();
-            if let Some(content) = assembler.push(arrived)? {
+            share.add(bytes)?;
+            let chunk = buffer.get(..bytes).unwrap_or_default();
+            if let Some(content) = assembler.push(chunk)? {
                 // Charge the decoded size too: a few compressed bytes can expand to many.
-                held.add(content.len())?;
-                let octets = content.to_vec();
-                return Ok(Content { octets, held });
+                share.add(content.len())?;
+                let bytes = content.to_vec();
+                return Ok(StreamContent { bytes, share });
             }
         }
     }
@@ -97,8 +97,8 @@ impl Streams {
 
     /// Sends the peer an error saying that its message could not be read, and shuts down the
     /// stream.
-    pub(crate) async fn refuse(&self, stream: &mut TcpStream, error: &str) -> io::Result<()> {
-        let content = StreamMessage::Error(error).to_octets();
+    pub(crate) async fn send_error(&self, stream: &mut TcpStream, error: &str) -> io::Result<()> {
+        let content = StreamMessage::Error(error).to_bytes();
         self.write(stream, &content).await?;
         stream.shutdown().await
     }
@@ -106,26 +106,26 @@ impl Streams {
 
 /// The plaintext of a message. It counts against the memory budget until it is dropped.
 #[derive(Debug, derive_more::Deref)]
-pub(crate) struct Content {
+pub(crate) struct StreamContent {
     #[deref(forward)]
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
     #[expect(dead_code, reason = "gives back its share when it is dropped")]
-    held: BudgetShare,
+    share: BudgetShare,
 }
 
 /// One stream's share of the memory bound, released on drop.
 #[derive(Debug)]
 struct BudgetShare {
-    octets: usize,
-    of: Arc<AtomicUsize>,
+    bytes: usize,
+    pool_total: Arc<AtomicUsize>,
 }
 
 impl BudgetShare {
-    fn add(&mut self, octets: usize) -> Result<(), StreamError> {
-        let before = self.of.fetch_add(octets, Ordering::Relaxed);
-        self.octets += octets;
-        if before.saturating_add(octets) > HELD_OCTETS_MAX {
-            return Err(StreamError::Memory);
+    fn add(&mut self, bytes: usize) -> Result<(), StreamError> {
+        let before = self.pool_total.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes += bytes;
+        if before.saturating_add(bytes) > MAX_BUFFERED_BYTES {
+            return Err(StreamError::MemoryLimit);
         }
         Ok(())
     }
@@ -133,6 +133,6 @@ impl BudgetShare {
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        self.of.fetch_sub(self.octets, Ordering::Relaxed);
+        self.pool_total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

@@ -7,74 +7,81 @@ use std::sync::Arc;
 
 use herald_base::msgpack::{Reader, Scanner};
 
-use super::compression::{Inflater, append_stream, read_compressed};
-use super::encryption::{Ciphers, SEAL_OCTETS};
+use super::compression::{Decompressor, append_stream, read_compressed};
+use super::encryption::{Ciphers, ENCRYPTION_OVERHEAD};
 use super::packet::append_label;
-use super::stream::{LIMITS, PushPullHeader, USER_OCTETS_MAX, read_user_header};
-use super::{DropReason, MessageError, Settings, kind};
+use super::stream::{LIMITS, MAX_USER_BYTES, PushPullHeader, read_user_header};
+use super::{DropReason, MessageError, WireSettings, kind};
 use crate::keyring::Keyring;
 
 /// Maximum size on the wire of an encrypted or compressed stream.
-pub const STREAM_OCTETS_MAX: usize = 20 << 20;
+pub const MAX_STREAM_BYTES: usize = 20 << 20;
 
 /// Maximum size of a stream's plaintext content.
-pub const CONTENT_OCTETS_MAX: usize = 40 << 20;
+pub const MAX_CONTENT_BYTES: usize = 40 << 20;
 
 /// Maximum size of a message or header that does not grow with the pool.
-const SMALL_OCTETS_MAX: usize = 64 << 10;
+const MAX_SMALL_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Size of the type and length that precede the ciphertext.
-const ENCRYPTED_HEAD_OCTETS: usize = 5;
+const ENCRYPTED_HEADER_BYTES: usize = 5;
 
 /// Frames the plaintext content of a stream with compression, encryption and label, as configured.
 ///
 /// # Panics
 /// The content is longer than 4 GiB.
-pub fn seal_stream(plain: &[u8], settings: &Settings, keyring: Option<&Arc<Keyring>>) -> Vec<u8> {
+pub fn seal_stream(
+    plain: &[u8],
+    settings: &WireSettings,
+    keyring: Option<&Arc<Keyring>>,
+) -> Vec<u8> {
     let mut content = Vec::new();
     if settings.compress {
         append_stream(plain, &mut content);
     }
     let content = if settings.compress { &content } else { plain };
     let ciphers = Ciphers::new(keyring.filter(|_| settings.verify_outgoing));
-    let mut out = Vec::with_capacity(content.len() + 2 * SEAL_OCTETS + settings.label.len());
+    let mut out =
+        Vec::with_capacity(content.len() + 2 * ENCRYPTION_OVERHEAD + settings.label.len());
     append_label(&settings.label, &mut out);
     if ciphers.is_empty() {
         out.extend_from_slice(content);
         return out;
     }
-    let length = u32::try_from(content.len() + SEAL_OCTETS)
+    let length = u32::try_from(content.len() + ENCRYPTION_OVERHEAD)
         .expect("the state of a pool is shorter than 4 GiB");
     // The type, the length and the label are authenticated but not encrypted.
-    let mut along = vec![kind::ENCRYPTED];
-    along.extend_from_slice(&length.to_be_bytes());
-    out.extend_from_slice(&along);
-    along.extend_from_slice(&settings.label);
-    ciphers.seal(&along, &mut out, |out| out.extend_from_slice(content));
+    let mut associated_data = vec![kind::ENCRYPTED];
+    associated_data.extend_from_slice(&length.to_be_bytes());
+    out.extend_from_slice(&associated_data);
+    associated_data.extend_from_slice(&settings.label);
+    ciphers.seal(&associated_data, &mut out, |out| {
+        out.extend_from_slice(content)
+    });
     out
 }
 
 /// Incrementally decodes one direction of a stream until its plaintext content is complete.
 #[derive(Debug)]
 pub struct Assembler {
-    settings: Settings,
+    settings: WireSettings,
     ciphers: Ciphers,
     stage: Stage,
     /// The bytes received for the current layer, with the outer layers removed.
-    octets: Vec<u8>,
+    buffer: Vec<u8>,
     /// Whether the buffer is final, because it was unwrapped from an outer layer.
-    whole: bool,
+    is_final: bool,
 }
 
 #[derive(Debug)]
 enum Stage {
     Label,
-    Outside,
-    Encrypted { octets: usize },
+    DetectEncryption,
+    Encrypted { bytes: usize },
     Content,
     Compressed(Scanner),
     Message(EndScanner),
-    Complete { octets: usize },
+    Complete { bytes: usize },
     Dropped(DropReason),
 }
 
@@ -87,21 +94,21 @@ enum EndScanner {
     Head { kind: u8, scanner: Scanner },
     /// The header is followed by the nodes, then by the user state.
     Body {
-        head_octets: usize,
+        head_bytes: usize,
         nodes: Scanner,
-        user_octets: usize,
+        user_bytes: usize,
     },
 }
 
 impl Assembler {
     /// Creates an assembler for a new stream.
-    pub fn new(settings: Settings, keyring: Option<&Arc<Keyring>>) -> Self {
+    pub fn new(settings: WireSettings, keyring: Option<&Arc<Keyring>>) -> Self {
         Self {
             settings,
             ciphers: Ciphers::new(keyring),
             stage: Stage::Label,
-            octets: Vec::new(),
-            whole: false,
+            buffer: Vec::new(),
+            is_final: false,
         }
     }
 
@@ -110,23 +117,23 @@ impl Assembler {
     ///
     /// # Errors
     /// The stream is invalid, and further input cannot fix it.
-    pub fn push(&mut self, arrived: &[u8]) -> Result<Option<&[u8]>, DropReason> {
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Option<&[u8]>, DropReason> {
         if !matches!(self.stage, Stage::Complete { .. } | Stage::Dropped(_)) {
-            self.octets.extend_from_slice(arrived);
+            self.buffer.extend_from_slice(chunk);
             if let Err(dropped) = self.advance() {
-                self.octets = Vec::new();
+                self.buffer = Vec::new();
                 self.stage = Stage::Dropped(dropped);
             }
         }
         match &self.stage {
-            Stage::Complete { octets } => Ok(self.octets.get(..*octets)),
+            Stage::Complete { bytes } => Ok(self.buffer.get(..*bytes)),
             Stage::Dropped(dropped) => Err(*dropped),
             _ => Ok(None),
         }
     }
 
     /// Returns the error for a stream that ends before its message is complete.
-    pub fn cut() -> DropReason {
+    pub fn truncated() -> DropReason {
         DropReason::Malformed("stream ends inside the message")
     }
 
@@ -135,22 +142,22 @@ impl Assembler {
         loop {
             let next = match &mut self.stage {
                 Stage::Label => self.strip_label()?,
-                Stage::Outside => self.outside()?,
-                &mut Stage::Encrypted { octets } => self.decrypt(octets)?,
-                Stage::Content => begin(&self.octets, true)?,
+                Stage::DetectEncryption => self.detect_encryption()?,
+                &mut Stage::Encrypted { bytes } => self.decrypt(bytes)?,
+                Stage::Content => stage_for_content(&self.buffer, true)?,
                 Stage::Compressed(scanner) => {
-                    let body = self.octets.get(1..).unwrap_or_default();
+                    let body = self.buffer.get(1..).unwrap_or_default();
                     match scanner.advance(body).map_err(MessageError::from)? {
-                        Some(octets) => Some(self.inflate(octets)?),
+                        Some(bytes) => Some(self.inflate(bytes)?),
                         None => None,
                     }
                 }
-                Stage::Message(ending) => ending.advance(&self.octets)?,
+                Stage::Message(end_scanner) => end_scanner.advance(&self.buffer)?,
                 Stage::Complete { .. } | Stage::Dropped(_) => return Ok(()),
             };
             match next {
                 Some(stage) => self.stage = stage,
-                None if self.whole => return Err(Self::cut()),
+                None if self.is_final => return Err(Self::truncated()),
                 None => return Ok(()),
             }
         }
@@ -160,24 +167,24 @@ impl Assembler {
         let mut head = Vec::new();
         append_label(&self.settings.label, &mut head);
         if head.is_empty() {
-            return match self.octets.first() {
+            return match self.buffer.first() {
                 Some(&kind::LABEL) => Err(DropReason::Label),
-                Some(_) => Ok(Some(Stage::Outside)),
+                Some(_) => Ok(Some(Stage::DetectEncryption)),
                 None => Ok(None),
             };
         }
-        if let Some(rest) = self.octets.strip_prefix(head.as_slice()) {
-            self.octets = rest.to_vec();
-            return Ok(Some(Stage::Outside));
+        if let Some(rest) = self.buffer.strip_prefix(head.as_slice()) {
+            self.buffer = rest.to_vec();
+            return Ok(Some(Stage::DetectEncryption));
         }
-        if head.starts_with(&self.octets) {
+        if head.starts_with(&self.buffer) {
             return Ok(None);
         }
         Err(DropReason::Label)
     }
 
-    fn outside(&mut self) -> Result<Option<Stage>, DropReason> {
-        let Some((kind, rest)) = self.octets.split_first() else {
+    fn detect_encryption(&mut self) -> Result<Option<Stage>, DropReason> {
+        let Some((kind, rest)) = self.buffer.split_first() else {
             return Ok(None);
         };
         if *kind != kind::ENCRYPTED {
@@ -196,56 +203,56 @@ impl Assembler {
         let Some(length) = rest.first_chunk() else {
             return Ok(None);
         };
-        let octets = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-        if octets > STREAM_OCTETS_MAX {
+        let bytes = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+        if bytes > MAX_STREAM_BYTES {
             return Err(DropReason::Malformed(
                 "remote node state is larger than the limit of 20 MiB",
             ));
         }
-        Ok(Some(Stage::Encrypted { octets }))
+        Ok(Some(Stage::Encrypted { bytes }))
     }
 
-    fn decrypt(&mut self, octets: usize) -> Result<Option<Stage>, DropReason> {
-        let Some((head, rest)) = self.octets.split_at_checked(ENCRYPTED_HEAD_OCTETS) else {
+    fn decrypt(&mut self, bytes: usize) -> Result<Option<Stage>, DropReason> {
+        let Some((head, rest)) = self.buffer.split_at_checked(ENCRYPTED_HEADER_BYTES) else {
             return Ok(None);
         };
-        let Some(sealed) = rest.get(..octets) else {
+        let Some(sealed) = rest.get(..bytes) else {
             return Ok(None);
         };
-        let along = [head, &self.settings.label].concat();
+        let associated_data = [head, &self.settings.label].concat();
         let mut plain = Vec::new();
-        self.ciphers.open(&along, sealed, &mut plain)?;
-        self.octets = plain;
-        self.whole = true;
+        self.ciphers.open(&associated_data, sealed, &mut plain)?;
+        self.buffer = plain;
+        self.is_final = true;
         Ok(Some(Stage::Content))
     }
 
-    fn inflate(&mut self, octets: usize) -> Result<Stage, DropReason> {
-        let body = self.octets.get(1..=octets).unwrap_or_default();
+    fn inflate(&mut self, bytes: usize) -> Result<Stage, DropReason> {
+        let body = self.buffer.get(1..=bytes).unwrap_or_default();
         let compressed = read_compressed(body)?;
-        let mut room = Vec::new();
-        let octets = Inflater::new().inflate(compressed, &mut room, CONTENT_OCTETS_MAX)?;
-        room.truncate(octets);
-        self.octets = room;
-        self.whole = true;
-        begin(&self.octets, false)?.ok_or(Self::cut())
+        let mut buffer = Vec::new();
+        let bytes = Decompressor::new().decompress(compressed, &mut buffer, MAX_CONTENT_BYTES)?;
+        buffer.truncate(bytes);
+        self.buffer = buffer;
+        self.is_final = true;
+        stage_for_content(&self.buffer, false)?.ok_or(Self::truncated())
     }
 }
 
 /// Chooses the next stage from the first byte of `content`, if it has arrived.
-fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> {
+fn stage_for_content(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);
     };
     Ok(Some(match kind {
-        kind::COMPRESSED if compressed => Stage::Compressed(Scanner::new(1, STREAM_OCTETS_MAX)),
+        kind::COMPRESSED if compressed => Stage::Compressed(Scanner::new(1, MAX_STREAM_BYTES)),
         kind::COMPRESSED => return Err(DropReason::Malformed("nested compression")),
         kind::PING | kind::ACK | kind::ERROR => {
-            Stage::Message(EndScanner::Map(Scanner::new(1, SMALL_OCTETS_MAX)))
+            Stage::Message(EndScanner::Map(Scanner::new(1, MAX_SMALL_MESSAGE_BYTES)))
         }
         kind::PUSH_PULL | kind::USER => Stage::Message(EndScanner::Head {
             kind,
-            scanner: Scanner::new(1, SMALL_OCTETS_MAX),
+            scanner: Scanner::new(1, MAX_SMALL_MESSAGE_BYTES),
         }),
         _ => {
             return Err(DropReason::Malformed(
@@ -262,39 +269,39 @@ impl EndScanner {
         Ok(match self {
             Self::Map(scanner) => scanner
                 .advance(body)?
-                .map(|octets| Stage::Complete { octets: 1 + octets }),
+                .map(|bytes| Stage::Complete { bytes: 1 + bytes }),
             Self::Head { kind, scanner } => match scanner.advance(body)? {
-                Some(octets) => Some(Stage::Message(Self::body(*kind, octets, body)?)),
+                Some(bytes) => Some(Stage::Message(Self::after_header(*kind, bytes, body)?)),
                 None => None,
             },
             Self::Body {
-                head_octets,
+                head_bytes,
                 nodes,
-                user_octets,
+                user_bytes,
             } => {
-                let bodies = content.get(*head_octets..).unwrap_or_default();
+                let bodies = content.get(*head_bytes..).unwrap_or_default();
                 let ends = nodes.advance(bodies)?;
-                ends.map(|octets| *head_octets + octets + *user_octets)
-                    .filter(|octets| *octets <= content.len())
-                    .map(|octets| Stage::Complete { octets })
+                ends.map(|bytes| *head_bytes + bytes + *user_bytes)
+                    .filter(|bytes| *bytes <= content.len())
+                    .map(|bytes| Stage::Complete { bytes })
             }
         })
     }
 
     /// Decodes the header at the start of `body` and returns the scanner for the rest of the
     /// message.
-    fn body(kind: u8, octets: usize, body: &[u8]) -> Result<Self, MessageError> {
-        let mut reader = Reader::new(body.get(..octets).unwrap_or_default());
-        let (nodes, user_octets) = if kind == kind::USER {
+    fn after_header(kind: u8, bytes: usize, body: &[u8]) -> Result<Self, MessageError> {
+        let mut reader = Reader::new(body.get(..bytes).unwrap_or_default());
+        let (nodes, user_bytes) = if kind == kind::USER {
             (0, read_user_header(&mut reader, LIMITS)?)
         } else {
             let header = PushPullHeader::decode(&mut reader, LIMITS)?;
-            (header.nodes, header.user_octets)
+            (header.nodes, header.user_bytes)
         };
         Ok(Self::Body {
-            head_octets: 1 + octets,
-            nodes: Scanner::new(nodes, CONTENT_OCTETS_MAX - USER_OCTETS_MAX),
-            user_octets,
+            head_bytes: 1 + bytes,
+            nodes: Scanner::new(nodes, MAX_CONTENT_BYTES - MAX_USER_BYTES),
+            user_bytes,
         })
     }
 }
@@ -304,8 +311,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_without_content_is_cut() {
-        let settings = Settings {
+    fn empty_inner_layer_is_truncated() {
+        let settings = WireSettings {
             label: Arc::default(),
             compress: false,
             verify_incoming: true,
@@ -313,7 +320,7 @@ mod tests {
         };
         let mut assembler = Assembler::new(settings, None);
         assembler.stage = Stage::Content;
-        assembler.whole = true;
-        assert_eq!(assembler.advance(), Err(Assembler::cut()));
+        assembler.is_final = true;
+        assert_eq!(assembler.advance(), Err(Assembler::truncated()));
     }
 }

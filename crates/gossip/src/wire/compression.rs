@@ -14,23 +14,23 @@ const LITERAL_BITS: u8 = 8;
 const LZW: u64 = 0;
 
 /// Minimum size that the output buffer grows to.
-const ROOM_OCTETS_MIN: usize = 4 << 10;
+const MIN_BUFFER_BYTES: usize = 4 << 10;
 
 /// Smaller packets are sent uncompressed. Field names occur only once per message and the
 /// compression header takes 15 bytes, so a ping or an accusation only grows. So does an ack, whose
 /// coordinate is effectively random. Compression helps with several messages or with tags; the
 /// shortest packet from a real agent that was seen to shrink had 150 bytes.
-pub(super) const PACKET_OCTETS_MIN: usize = 100;
+pub(super) const MIN_COMPRESSED_PACKET_BYTES: usize = 100;
 
 /// The bytes after the type byte: a map with the algorithm, up to the data's length, which is
 /// always encoded in two bytes.
-const PACKET_HEAD: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
+const PACKET_HEADER: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
 
 /// An LZW encoder that reuses its tables.
 #[derive(derive_more::Debug)]
-pub(super) struct Deflater(#[debug(skip)] encode::Encoder);
+pub(super) struct Compressor(#[debug(skip)] encode::Encoder);
 
-impl Deflater {
+impl Compressor {
     pub(super) fn new() -> Self {
         Self(encode::Encoder::new(BitOrder::Lsb, LITERAL_BITS))
     }
@@ -39,7 +39,7 @@ impl Deflater {
     /// compressed.
     pub(super) fn append_packet(&mut self, payload: &[u8], out: &mut Vec<u8>) -> bool {
         let start = out.len();
-        if payload.len() >= PACKET_OCTETS_MIN && self.try_append(payload, out).is_some() {
+        if payload.len() >= MIN_COMPRESSED_PACKET_BYTES && self.try_append(payload, out).is_some() {
             return true;
         }
         out.truncate(start);
@@ -49,36 +49,36 @@ impl Deflater {
 
     /// Appends the compressed payload, giving up as soon as it cannot be shorter than the original.
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        let head = 1 + PACKET_HEAD.len() + 2;
-        let room = payload.len().checked_sub(head + 1)?;
-        u16::try_from(room).ok()?;
+        let header_len = 1 + PACKET_HEADER.len() + 2;
+        let space = payload.len().checked_sub(header_len + 1)?;
+        u16::try_from(space).ok()?;
         out.push(kind::COMPRESSED);
-        out.extend_from_slice(PACKET_HEAD);
+        out.extend_from_slice(PACKET_HEADER);
         let length_at = out.len();
         out.extend_from_slice(&[0; 2]);
         let start = out.len();
-        out.resize(start + room, 0);
-        let octets = self.deflate(payload, out.get_mut(start..)?)?;
-        let length = u16::try_from(octets).ok()?;
-        out.truncate(start + octets);
+        out.resize(start + space, 0);
+        let bytes = self.compress(payload, out.get_mut(start..)?)?;
+        let length = u16::try_from(bytes).ok()?;
+        out.truncate(start + bytes);
         out.get_mut(length_at..start)?
             .copy_from_slice(&length.to_be_bytes());
         Some(())
     }
 
     /// Compresses `payload` into the buffer and returns the length, or `None` if it does not fit.
-    fn deflate(&mut self, mut payload: &[u8], room: &mut [u8]) -> Option<usize> {
+    fn compress(&mut self, mut payload: &[u8], space: &mut [u8]) -> Option<usize> {
         self.0.reset();
         self.0.finish();
         let mut filled = 0;
         // The encoder writes the end code in a later call than the one that consumes the last byte.
         loop {
-            let result = self.0.encode_bytes(payload, room.get_mut(filled..)?);
+            let result = self.0.encode_bytes(payload, space.get_mut(filled..)?);
             filled += result.consumed_out;
             payload = payload.get(result.consumed_in..)?;
             match result.status {
                 Ok(LzwStatus::Done) => return Some(filled),
-                Ok(_) if filled < room.len() => {}
+                Ok(_) if filled < space.len() => {}
                 _ => return None,
             }
         }
@@ -94,7 +94,7 @@ pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
     let mut writer = Writer::old(out);
     writer.map(2);
     writer.key("Algo").unsigned(LZW);
-    writer.key("Buf").octets(&compressed);
+    writer.key("Buf").bytes(&compressed);
 }
 
 /// Decodes the map after the compression type byte and returns the compressed data.
@@ -102,7 +102,7 @@ pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
     let mut reader = Reader::new(body);
     read_map!(reader {
         b"Algo" => algorithm: u64 = reader.unsigned()?,
-        b"Buf" => compressed = reader.octets()?,
+        b"Buf" => compressed = reader.bytes()?,
     });
     if algorithm != LZW {
         return Err(MessageError("unknown compression algorithm"));
@@ -112,9 +112,9 @@ pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
 
 /// An LZW decoder that reuses its tables.
 #[derive(derive_more::Debug)]
-pub(super) struct Inflater(#[debug(skip)] decode::Decoder);
+pub(super) struct Decompressor(#[debug(skip)] decode::Decoder);
 
-impl Inflater {
+impl Decompressor {
     pub(super) fn new() -> Self {
         Self(decode::Decoder::new(BitOrder::Lsb, LITERAL_BITS))
     }
@@ -124,34 +124,34 @@ impl Inflater {
     ///
     /// # Errors
     /// The data is invalid or truncated, or it expands beyond the limit.
-    pub(super) fn inflate(
+    pub(super) fn decompress(
         &mut self,
         mut compressed: &[u8],
-        room: &mut Vec<u8>,
-        octets_max: usize,
+        space: &mut Vec<u8>,
+        max_bytes: usize,
     ) -> Result<usize, MessageError> {
         self.0.reset();
         let mut filled = 0;
         loop {
-            let free = room.get_mut(filled..).unwrap_or_default();
+            let free = space.get_mut(filled..).unwrap_or_default();
             let result = self.0.decode_bytes(compressed, free);
             filled += result.consumed_out;
             compressed = compressed.get(result.consumed_in..).unwrap_or_default();
             let status = result
                 .status
                 .map_err(|_| MessageError("invalid compressed data"))?;
-            if filled > octets_max {
+            if filled > max_bytes {
                 return Err(MessageError("compressed data inflates beyond the limit"));
             }
-            let full = filled == room.len();
+            let full = filled == space.len();
             match status {
                 LzwStatus::Done => return Ok(filled),
                 // Growing to one byte past the limit is enough to detect that it is exceeded.
                 _ if full => {
-                    let grown = room.len().saturating_mul(2).max(ROOM_OCTETS_MIN);
-                    let grown = grown.min(octets_max.saturating_add(1));
-                    room.reserve_exact(grown - room.len());
-                    room.resize(grown, 0);
+                    let grown = space.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
+                    let grown = grown.min(max_bytes.saturating_add(1));
+                    space.reserve_exact(grown - space.len());
+                    space.resize(grown, 0);
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
                 _ => return Err(MessageError("compressed data is cut")),
@@ -170,7 +170,7 @@ mod tests {
     /// compressed.
     fn pack(payload: &[u8]) -> Option<Vec<u8>> {
         let mut out = vec![42];
-        let packed = Deflater::new().append_packet(payload, &mut out);
+        let packed = Compressor::new().append_packet(payload, &mut out);
         assert_eq!(out[0], 42);
         if !packed {
             assert_eq!(&out[1..], payload);
@@ -179,23 +179,23 @@ mod tests {
         assert!(out.len() - 1 < payload.len());
         assert_eq!(out[1], kind::COMPRESSED);
         let compressed = read_compressed(&out[2..]).unwrap();
-        let mut room = Vec::new();
-        let octets = Inflater::new()
-            .inflate(compressed, &mut room, payload.len())
+        let mut space = Vec::new();
+        let bytes = Decompressor::new()
+            .decompress(compressed, &mut space, payload.len())
             .unwrap();
-        assert_eq!(&room[..octets], payload);
+        assert_eq!(&space[..bytes], payload);
         Some(out)
     }
 
     #[test]
-    fn a_payload_that_repeats_itself_is_compressed() {
-        for octets in [100, 101, 1_400, 5_000, 65_000] {
-            assert!(pack(&vec![7; octets]).is_some(), "{octets}");
+    fn repetitive_payload_is_compressed() {
+        for bytes in [100, 101, 1_400, 5_000, 65_000] {
+            assert!(pack(&vec![7; bytes]).is_some(), "{bytes}");
         }
     }
 
     #[test]
-    fn a_payload_without_gain_is_sent_as_it_is() {
+    fn incompressible_payload_is_sent_unchanged() {
         let all: Vec<u8> = (0..=255).collect();
         assert!(pack(&all).is_none());
         assert!(pack(&[7; 99]).is_none());
@@ -208,33 +208,37 @@ mod tests {
     }
 
     #[test]
-    fn inflating_stops_at_the_limit() {
+    fn decompression_stops_at_the_limit() {
         let mut out = Vec::new();
         append_stream(&[7; 10_000], &mut out);
         let compressed = read_compressed(&out[1..]).unwrap();
-        let mut inflater = Inflater::new();
-        for room in [0, 5, 20_000] {
-            let octets = inflater.inflate(compressed, &mut vec![0; room], 10_000);
-            assert_eq!(octets, Ok(10_000));
-            let mut room = vec![0; room];
+        let mut inflater = Decompressor::new();
+        for space in [0, 5, 20_000] {
+            let bytes = inflater.decompress(compressed, &mut vec![0; space], 10_000);
+            assert_eq!(bytes, Ok(10_000));
+            let mut space = vec![0; space];
             let beyond = MessageError("compressed data inflates beyond the limit");
-            assert_eq!(inflater.inflate(compressed, &mut room, 9_999), Err(beyond));
+            assert_eq!(
+                inflater.decompress(compressed, &mut space, 9_999),
+                Err(beyond)
+            );
         }
     }
 
     #[test]
-    fn what_is_cut_does_not_inflate() {
+    fn truncated_data_fails_to_decompress() {
         let mut out = Vec::new();
         append_stream(&[7; 300], &mut out);
         let compressed = read_compressed(&out[1..]).unwrap();
-        for octets in 0..compressed.len() - 2 {
-            let inflated = Inflater::new().inflate(&compressed[..octets], &mut Vec::new(), 1_000);
-            assert!(inflated.is_err(), "{octets}");
+        for bytes in 0..compressed.len() - 2 {
+            let inflated =
+                Decompressor::new().decompress(&compressed[..bytes], &mut Vec::new(), 1_000);
+            assert!(inflated.is_err(), "{bytes}");
         }
     }
 
     #[test]
-    fn only_one_algorithm_is_known() {
+    fn unknown_algorithm_is_rejected() {
         assert_eq!(read_compressed(b"\x81\xa3Buf\xa1x"), Ok(&b"x"[..]));
         assert_eq!(
             read_compressed(b"\x82\xa4Algo\x01\xa3Buf\xa1x"),
@@ -247,16 +251,16 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn anything_is_inflated_as_it_was_compressed(
+        fn compression_round_trips(
             payload in prop::collection::vec(0..8u8, 0..6_000),
         ) {
             pack(&payload);
             let mut out = Vec::new();
             append_stream(&payload, &mut out);
             let compressed = read_compressed(&out[1..]).unwrap();
-            let mut room = Vec::new();
-            let octets = Inflater::new().inflate(compressed, &mut room, 6_000).unwrap();
-            prop_assert_eq!(&room[..octets], &payload);
+            let mut space = Vec::new();
+            let bytes = Decompressor::new().decompress(compressed, &mut space, 6_000).unwrap();
+            prop_assert_eq!(&space[..bytes], &payload);
         }
     }
 }

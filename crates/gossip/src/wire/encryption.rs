@@ -17,12 +17,12 @@ use crate::keyring::{Key, Keyring};
 
 const VERSION_PADDED: u8 = 0;
 const VERSION: u8 = 1;
-const NONCE_OCTETS: usize = 12;
-const TAG_OCTETS: usize = 16;
-const BLOCK_OCTETS: usize = 16;
+const NONCE_BYTES: usize = 12;
+const TAG_BYTES: usize = 16;
+const BLOCK_BYTES: usize = 16;
 
 /// Number of bytes that encryption adds.
-pub(super) const SEAL_OCTETS: usize = 1 + NONCE_OCTETS + TAG_OCTETS;
+pub(super) const ENCRYPTION_OVERHEAD: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
 /// A cipher with its key schedule expanded.
 enum Cipher {
@@ -34,31 +34,43 @@ enum Cipher {
 impl Cipher {
     fn new(key: &Key) -> Self {
         const LENGTH: &str = "a key has 16, 24 or 32 octets";
-        let octets = key.octets();
-        match octets.len() {
-            16 => Self::Aes128(Box::new(KeyInit::new_from_slice(octets).expect(LENGTH))),
-            24 => Self::Aes192(Box::new(KeyInit::new_from_slice(octets).expect(LENGTH))),
-            _ => Self::Aes256(Box::new(KeyInit::new_from_slice(octets).expect(LENGTH))),
+        let bytes = key.as_bytes();
+        match bytes.len() {
+            16 => Self::Aes128(Box::new(KeyInit::new_from_slice(bytes).expect(LENGTH))),
+            24 => Self::Aes192(Box::new(KeyInit::new_from_slice(bytes).expect(LENGTH))),
+            _ => Self::Aes256(Box::new(KeyInit::new_from_slice(bytes).expect(LENGTH))),
         }
     }
 
     /// Decrypts `text` in place. Returns `false` and leaves it unchanged if the key does not match.
-    fn open(&self, nonce: [u8; NONCE_OCTETS], along: &[u8], text: &mut [u8], tag: &Tag) -> bool {
+    fn open(
+        &self,
+        nonce: [u8; NONCE_BYTES],
+        associated_data: &[u8],
+        text: &mut [u8],
+        tag: &Tag,
+    ) -> bool {
         let (nonce, text) = (Nonce::from(nonce), InOutBuf::from(text));
         match self {
-            Self::Aes128(cipher) => cipher.decrypt_inout_detached(&nonce, along, text, tag),
-            Self::Aes192(cipher) => cipher.decrypt_inout_detached(&nonce, along, text, tag),
-            Self::Aes256(cipher) => cipher.decrypt_inout_detached(&nonce, along, text, tag),
+            Self::Aes128(cipher) => {
+                cipher.decrypt_inout_detached(&nonce, associated_data, text, tag)
+            }
+            Self::Aes192(cipher) => {
+                cipher.decrypt_inout_detached(&nonce, associated_data, text, tag)
+            }
+            Self::Aes256(cipher) => {
+                cipher.decrypt_inout_detached(&nonce, associated_data, text, tag)
+            }
         }
         .is_ok()
     }
 
-    fn seal(&self, nonce: [u8; NONCE_OCTETS], along: &[u8], text: &mut [u8]) -> Tag<U16> {
+    fn seal(&self, nonce: [u8; NONCE_BYTES], associated_data: &[u8], text: &mut [u8]) -> Tag<U16> {
         let (nonce, text) = (Nonce::from(nonce), InOutBuf::from(text));
         match self {
-            Self::Aes128(cipher) => cipher.encrypt_inout_detached(&nonce, along, text),
-            Self::Aes192(cipher) => cipher.encrypt_inout_detached(&nonce, along, text),
-            Self::Aes256(cipher) => cipher.encrypt_inout_detached(&nonce, along, text),
+            Self::Aes128(cipher) => cipher.encrypt_inout_detached(&nonce, associated_data, text),
+            Self::Aes192(cipher) => cipher.encrypt_inout_detached(&nonce, associated_data, text),
+            Self::Aes256(cipher) => cipher.encrypt_inout_detached(&nonce, associated_data, text),
         }
         .expect("the text is shorter than the 64 GiB that the mode allows")
     }
@@ -105,7 +117,7 @@ impl Ciphers {
     /// No key matches, or the padding is invalid. The content of `text` is then unspecified.
     pub(super) fn open(
         &self,
-        along: &[u8],
+        associated_data: &[u8],
         sealed: &[u8],
         text: &mut Vec<u8>,
     ) -> Result<(), DropReason> {
@@ -119,7 +131,7 @@ impl Ciphers {
         text.extend_from_slice(encrypted);
         let tag = Tag::<U16>::from(*tag);
         let mut ciphers = self.ciphers.iter();
-        if !ciphers.any(|cipher| cipher.open(*nonce, along, text, &tag)) {
+        if !ciphers.any(|cipher| cipher.open(*nonce, associated_data, text, &tag)) {
             return Err(DropReason::Key);
         }
         if *version == VERSION_PADDED {
@@ -130,18 +142,23 @@ impl Ciphers {
 
     /// Appends the plaintext that `write` produces to `out`, encrypted with the primary key.
     /// Without a key it is appended unencrypted.
-    pub(super) fn seal(&self, along: &[u8], out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(super) fn seal(
+        &self,
+        associated_data: &[u8],
+        out: &mut Vec<u8>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let Some(primary) = self.ciphers.first() else {
             return write(out);
         };
-        let mut nonce = [0; NONCE_OCTETS];
+        let mut nonce = [0; NONCE_BYTES];
         rand::rng().fill_bytes(&mut nonce);
         out.push(VERSION);
         out.extend_from_slice(&nonce);
         let start = out.len();
         write(out);
         let text = out.get_mut(start..).expect("`write` only appends");
-        let tag = primary.seal(nonce, along, text);
+        let tag = primary.seal(nonce, associated_data, text);
         out.extend_from_slice(&tag);
     }
 }
@@ -150,7 +167,7 @@ impl Ciphers {
 fn remove_padding(text: &mut Vec<u8>) -> Result<(), DropReason> {
     const PADDING: DropReason = DropReason::Malformed("bad padding");
     let padding = usize::from(*text.last().ok_or(PADDING)?);
-    if !(1..=BLOCK_OCTETS).contains(&padding) {
+    if !(1..=BLOCK_BYTES).contains(&padding) {
         return Err(PADDING);
     }
     text.truncate(text.len().checked_sub(padding).ok_or(PADDING)?);
@@ -162,16 +179,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn padding_is_one_octet_to_a_whole_block() {
+    fn padding_is_one_byte_to_a_whole_block() {
         let removed = |text: &[u8]| {
             let mut text = text.to_vec();
             remove_padding(&mut text).map(|()| text)
         };
         assert_eq!(removed(b"text\x02\x02"), Ok(b"text".to_vec()));
         assert_eq!(removed(&[16; 16]), Ok(vec![]));
-        for wrong in [&[17; 32][..], b"text\x00", b"\x02", b""] {
+        for invalid in [&[17; 32][..], b"text\x00", b"\x02", b""] {
             let padding = Err(DropReason::Malformed("bad padding"));
-            assert_eq!(removed(wrong), padding, "{wrong:?}");
+            assert_eq!(removed(invalid), padding, "{invalid:?}");
         }
     }
 }

@@ -4,30 +4,30 @@ use std::net::{IpAddr, SocketAddr};
 
 use herald_base::msgpack::{ReadError, Reader, Writer};
 
-use super::{MessageError, Source, Versions};
+use super::{MessageError, PingSource, Versions};
 
 /// Maximum length of a node name in bytes.
-pub const NAME_OCTETS_MAX: usize = 255;
+pub const MAX_NAME_BYTES: usize = 255;
 
 /// Maximum size of a node's meta in bytes.
-pub const META_OCTETS_MAX: usize = 512;
+pub const MAX_META_BYTES: usize = 512;
 
 /// Whether `name` is a valid node name.
-pub(crate) fn is_name(name: &str) -> bool {
-    (1..=NAME_OCTETS_MAX).contains(&name.len())
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len())
 }
 
 /// Reads a node name, which may be empty.
 pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
-    let name = reader.text()?;
-    if name.len() > NAME_OCTETS_MAX {
+    let name = reader.string()?;
+    if name.len() > MAX_NAME_BYTES {
         return Err(MessageError("node name is longer than 255 octets"));
     }
     Ok(name)
 }
 
 /// Rejects an empty name.
-pub(super) fn named(name: &str) -> Result<&str, MessageError> {
+pub(super) fn require_name(name: &str) -> Result<&str, MessageError> {
     if name.is_empty() {
         return Err(MessageError("node name is empty"));
     }
@@ -36,31 +36,31 @@ pub(super) fn named(name: &str) -> Result<&str, MessageError> {
 
 /// Builds a socket address from 4 or 16 IP bytes and a port. Go writes IPv4 addresses in either
 /// form, so a mapped address is converted to IPv4.
-pub(crate) fn address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
-    let ip = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    let ip = ip.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from));
+pub(crate) fn decode_address(bytes: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
+    let ip = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    let ip = ip.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
     let ip = ip.map_err(|_| MessageError("address must have 4 or 16 octets"))?;
     Ok(SocketAddr::new(ip.to_canonical(), port))
 }
 
 /// Rejects meta that is too large.
-pub(super) fn meta(octets: &[u8]) -> Result<&[u8], MessageError> {
-    if octets.len() > META_OCTETS_MAX {
+pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
+    if bytes.len() > MAX_META_BYTES {
         return Err(MessageError("meta is longer than 512 octets"));
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
 /// Reads the versions as six bytes or an array of six numbers, since releases of Go's encoder
 /// differ. Returns `None` if the field is empty.
-pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
+pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
     const LENGTH: MessageError = MessageError("versions must have 6 octets");
-    let first = reader.rest().first().copied().unwrap_or_default();
+    let first = reader.remaining().first().copied().unwrap_or_default();
     // These are the msgpack array markers.
     if !matches!(first, 0x90..=0x9f | 0xdc | 0xdd) {
-        return match reader.octets()? {
+        return match reader.bytes()? {
             [] => Ok(None),
-            octets => Ok(Some(Versions(octets.try_into().map_err(|_| LENGTH)?))),
+            bytes => Ok(Some(Versions(bytes.try_into().map_err(|_| LENGTH)?))),
         };
     }
     match reader.array()? {
@@ -76,7 +76,7 @@ pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, Mess
     }
 }
 
-/// Collects the fields of [`Source`] while a map is decoded.
+/// Collects the fields of [`PingSource`] while a map is decoded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SourceFields<'a> {
     address: &'a [u8],
@@ -92,7 +92,7 @@ impl<'a> SourceFields<'a> {
         reader: &mut Reader<'a>,
     ) -> Result<bool, MessageError> {
         match key {
-            b"SourceAddr" => self.address = reader.octets()?,
+            b"SourceAddr" => self.address = reader.bytes()?,
             b"SourcePort" => self.port = reader.unsigned()?,
             b"SourceNode" => self.node = name_or_empty(reader)?,
             _ => return Ok(false),
@@ -102,19 +102,19 @@ impl<'a> SourceFields<'a> {
 
     /// Returns the source if it has both an address and a port. Without one, the reply goes to the
     /// packet's origin.
-    pub(super) fn source(self) -> Result<Option<Source<'a>>, MessageError> {
+    pub(super) fn source(self) -> Result<Option<PingSource<'a>>, MessageError> {
         if self.address.is_empty() {
             return Ok(None);
         }
-        let address = address(self.address, self.port)?;
+        let address = decode_address(self.address, self.port)?;
         let node = self.node;
-        Ok((self.port != 0).then_some(Source { address, node }))
+        Ok((self.port != 0).then_some(PingSource { address, node }))
     }
 }
 
-impl Source<'_> {
-    /// Returns the number of map entries that [`Source::write`] writes.
-    pub(super) fn pairs(source: Option<&Source<'_>>) -> usize {
+impl PingSource<'_> {
+    /// Returns the number of map entries that [`PingSource::write`] writes.
+    pub(super) fn field_count(source: Option<&PingSource<'_>>) -> usize {
         source.map_or(0, |source| 2 + usize::from(!source.node.is_empty()))
     }
 
@@ -124,7 +124,7 @@ impl Source<'_> {
             .key("SourceAddr")
             .ip(self.address.ip().to_canonical());
         if !self.node.is_empty() {
-            writer.key("SourceNode").text(self.node);
+            writer.key("SourceNode").string(self.node);
         }
         writer.key("SourcePort").unsigned(self.address.port());
     }
@@ -136,7 +136,7 @@ impl From<ReadError> for MessageError {
             ReadError::Truncated => "message ends inside a value",
             ReadError::Type { .. } => "value of another type",
             ReadError::Range => "number out of range",
-            ReadError::Text => "text is not UTF-8",
+            ReadError::Utf8 => "text is not UTF-8",
             ReadError::Limit { .. } => "value is longer than the limit",
             ReadError::Depth => "values are nested too deeply",
         })

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 
 use herald_base::msgpack::{Reader, Writer, read_map};
 
-use super::fields::{SourceFields, address, meta, name_or_empty, named, versions};
+use super::fields::{
+    SourceFields, decode_address, name_or_empty, read_versions, require_name, validate_meta,
+};
 use super::{MessageError, kind};
 
 /// A node's protocol versions: the minimum, maximum and current version of memberlist, then of
@@ -48,7 +50,7 @@ pub enum Message<'a> {
 
 /// The sender of a ping, which receives the ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Source<'a> {
+pub struct PingSource<'a> {
     /// The address to reply to.
     pub address: SocketAddr,
     /// The sender's name; may be empty.
@@ -63,7 +65,7 @@ pub struct Ping<'a> {
     /// Name of the target; empty matches any receiver.
     pub node: &'a str,
     /// The sender. Old peers omit it.
-    pub source: Option<Source<'a>>,
+    pub source: Option<PingSource<'a>>,
 }
 
 /// Asks the receiver to ping `node` at `target`.
@@ -78,7 +80,7 @@ pub struct IndirectPing<'a> {
     /// Whether the sender wants a nack on failure.
     pub nack: bool,
     /// The sender.
-    pub source: Option<Source<'a>>,
+    pub source: Option<PingSource<'a>>,
 }
 
 /// Acknowledges a ping.
@@ -121,8 +123,8 @@ impl<'a> Message<'a> {
     ///
     /// # Errors
     /// The message is malformed or exceeds a limit.
-    pub fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = octets
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
+        let (kind, body) = bytes
             .split_first()
             .ok_or(MessageError("message without a type"))?;
         let reader = &mut Reader::new(body);
@@ -157,7 +159,7 @@ impl<'a> Message<'a> {
             }
             Self::Suspect(accusation) | Self::Dead(accusation) => accusation.encode(writer),
             Self::Alive(alive) => alive.encode(writer),
-            Self::User(octets) => writer.raw(octets),
+            Self::User(bytes) => writer.raw(bytes),
         }
     }
 
@@ -193,8 +195,8 @@ impl<'a> Ping<'a> {
 
     /// Writes the body.
     pub(super) fn encode(&self, writer: &mut Writer<'_>) {
-        writer.map(2 + Source::pairs(self.source.as_ref()));
-        writer.key("Node").text(self.node);
+        writer.map(2 + PingSource::field_count(self.source.as_ref()));
+        writer.key("Node").string(self.node);
         writer.key("SeqNo").unsigned(self.sequence);
         if let Some(source) = &self.source {
             source.write(writer);
@@ -207,7 +209,7 @@ impl<'a> IndirectPing<'a> {
         let mut source = SourceFields::default();
         read_map!(reader {
             b"SeqNo" => sequence = reader.unsigned()?,
-            b"Target" => target = reader.octets()?,
+            b"Target" => target = reader.bytes()?,
             b"Port" => port = reader.unsigned()?,
             b"Node" => node = name_or_empty(reader)?,
             b"Nack" => nack = reader.boolean()?,
@@ -215,17 +217,17 @@ impl<'a> IndirectPing<'a> {
         });
         Ok(Self {
             sequence,
-            target: address(target, port)?,
-            node: named(node)?,
+            target: decode_address(target, port)?,
+            node: require_name(node)?,
             nack,
             source: source.source()?,
         })
     }
 
     fn encode(&self, writer: &mut Writer<'_>) {
-        writer.map(5 + Source::pairs(self.source.as_ref()));
+        writer.map(5 + PingSource::field_count(self.source.as_ref()));
         writer.key("Nack").boolean(self.nack);
-        writer.key("Node").text(self.node);
+        writer.key("Node").string(self.node);
         writer.key("Port").unsigned(self.target.port());
         writer.key("SeqNo").unsigned(self.sequence);
         if let Some(source) = &self.source {
@@ -240,7 +242,7 @@ impl<'a> Ack<'a> {
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         read_map!(reader {
             b"SeqNo" => sequence = reader.unsigned()?,
-            b"Payload" => payload = reader.octets()?,
+            b"Payload" => payload = reader.bytes()?,
         });
         Ok(Self { sequence, payload })
     }
@@ -248,7 +250,7 @@ impl<'a> Ack<'a> {
     /// Writes the body. An empty payload is encoded as nil, as in Go.
     pub(super) fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(2);
-        writer.key("Payload").octets_or_nil(self.payload);
+        writer.key("Payload").bytes_or_nil(self.payload);
         writer.key("SeqNo").unsigned(self.sequence);
     }
 }
@@ -262,16 +264,16 @@ impl<'a> Accusation<'a> {
         });
         Ok(Self {
             incarnation,
-            node: named(node)?,
-            from: named(from)?,
+            node: require_name(node)?,
+            from: require_name(from)?,
         })
     }
 
     fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(3);
-        writer.key("From").text(self.from);
+        writer.key("From").string(self.from);
         writer.key("Incarnation").unsigned(self.incarnation);
-        writer.key("Node").text(self.node);
+        writer.key("Node").string(self.node);
     }
 }
 
@@ -280,22 +282,22 @@ impl<'a> Alive<'a> {
         read_map!(reader {
             b"Incarnation" => incarnation = reader.unsigned()?,
             b"Node" => node = name_or_empty(reader)?,
-            b"Addr" => ip = reader.octets()?,
+            b"Addr" => ip = reader.bytes()?,
             b"Port" => port = reader.unsigned()?,
-            b"Meta" => meta_octets = reader.octets()?,
-            b"Vsn" => spoken = versions(reader)?,
+            b"Meta" => meta_bytes = reader.bytes()?,
+            b"Vsn" => spoken = read_versions(reader)?,
         });
         let spoken = spoken.ok_or(MessageError("alive message without versions"))?;
         // A node with an empty version range cannot be talked to.
-        let Versions([least, greatest, ..]) = spoken;
-        if least == 0 || greatest == 0 || least > greatest {
+        let Versions([min, max, ..]) = spoken;
+        if min == 0 || max == 0 || min > max {
             return Err(MessageError("bad protocol versions"));
         }
         Ok(Self {
             incarnation,
-            node: named(node)?,
-            address: address(ip, port)?,
-            meta: meta(meta_octets)?,
+            node: require_name(node)?,
+            address: decode_address(ip, port)?,
+            meta: validate_meta(meta_bytes)?,
             versions: spoken,
         })
     }
@@ -304,9 +306,9 @@ impl<'a> Alive<'a> {
         writer.map(6);
         writer.key("Addr").ip(self.address.ip().to_canonical());
         writer.key("Incarnation").unsigned(self.incarnation);
-        writer.key("Meta").octets(self.meta);
-        writer.key("Node").text(self.node);
+        writer.key("Meta").bytes(self.meta);
+        writer.key("Node").string(self.node);
         writer.key("Port").unsigned(self.address.port());
-        writer.key("Vsn").octets(&self.versions.0);
+        writer.key("Vsn").bytes(&self.versions.0);
     }
 }

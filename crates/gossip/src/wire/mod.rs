@@ -9,14 +9,14 @@ pub mod message;
 pub mod packet;
 pub mod stream;
 
-pub use assembler::{Assembler, CONTENT_OCTETS_MAX, STREAM_OCTETS_MAX, seal_stream};
-pub use fields::{META_OCTETS_MAX, NAME_OCTETS_MAX};
-pub(crate) use fields::{address, is_name};
+pub use assembler::{Assembler, MAX_CONTENT_BYTES, MAX_STREAM_BYTES, seal_stream};
+pub use fields::{MAX_META_BYTES, MAX_NAME_BYTES};
+pub(crate) use fields::{decode_address, is_valid_name};
 pub(crate) use kind::COMPOUND;
 pub(crate) use message::MessageType;
-pub use message::{Accusation, Ack, Alive, IndirectPing, Message, Ping, Source, Versions};
-pub use packet::{Codec, DropReason, PARTS_MAX, Settings, append_compound};
-pub use stream::{NodeState, PushPull, StreamMessage};
+pub use message::{Accusation, Ack, Alive, IndirectPing, Message, Ping, PingSource, Versions};
+pub use packet::{DropReason, MAX_PARTS, PacketCodec, WireSettings, append_compound};
+pub use stream::{PushPull, PushPullNode, StreamMessage};
 
 /// A message could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 
-use super::compression::{Deflater, Inflater, read_compressed};
-use super::encryption::{Ciphers, SEAL_OCTETS};
+use super::compression::{Compressor, Decompressor, read_compressed};
+use super::encryption::{Ciphers, ENCRYPTION_OVERHEAD};
 use super::{Message, MessageError, kind};
 use crate::keyring::Keyring;
 
 /// The framing settings for a pool's packets and streams.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct WireSettings {
     /// Label of the pool; empty for none. At most 255 octets.
     pub label: Arc<[u8]>,
     /// Whether to compress outgoing data where that makes it shorter. Default true.
@@ -49,39 +49,39 @@ impl From<MessageError> for DropReason {
 }
 
 /// Maximum total decompressed size of one packet.
-const INFLATED_OCTETS_MAX: usize = 64 << 10;
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 10;
 
 /// Maximum number of messages in a compound, whose count is a single byte.
-pub const PARTS_MAX: usize = 255;
+pub const MAX_PARTS: usize = 255;
 
 /// Size of a checksum, including its type byte.
-const CHECKSUM_OCTETS: usize = 5;
+const CHECKSUM_BYTES: usize = 5;
 
 /// Encodes and decodes the framing of packets, reusing its buffers.
 #[derive(Debug)]
-pub struct Codec {
-    settings: Settings,
+pub struct PacketCodec {
+    settings: WireSettings,
     keyring: Arc<ArcSwapOption<Keyring>>,
     ciphers: Ciphers,
     plain: Vec<u8>,
-    inflation: Inflation,
-    deflater: Deflater,
+    decompression: Decompression,
+    compressor: Compressor,
 }
 
-impl Codec {
+impl PacketCodec {
     /// Creates a codec for one pool. `keyring` is reloaded for each packet.
-    pub fn new(settings: Settings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
+    pub fn new(settings: WireSettings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
         Self {
             settings,
             keyring,
             ciphers: Ciphers::default(),
             plain: Vec::new(),
-            inflation: Inflation {
-                inflater: Inflater::new(),
-                room: vec![0; INFLATED_OCTETS_MAX + 1],
-                octets_left: 0,
+            decompression: Decompression {
+                decompressor: Decompressor::new(),
+                buffer: vec![0; MAX_DECOMPRESSED_BYTES + 1],
+                bytes_left: 0,
             },
-            deflater: Deflater::new(),
+            compressor: Compressor::new(),
         }
     }
 
@@ -95,7 +95,7 @@ impl Codec {
         datagram: &[u8],
         handle: &mut dyn FnMut(Message<'_>),
     ) -> Result<(), DropReason> {
-        let Settings { label, .. } = &self.settings;
+        let WireSettings { label, .. } = &self.settings;
         let mut content = strip_label(datagram, label)?;
         self.ciphers.refresh(self.keyring.load().as_ref());
         if !self.ciphers.is_empty() {
@@ -105,19 +105,19 @@ impl Codec {
                 Err(dropped) => return Err(dropped),
             }
         }
-        self.inflation.octets_left = INFLATED_OCTETS_MAX;
+        self.decompression.bytes_left = MAX_DECOMPRESSED_BYTES;
         let content = strip_checksum(content)?;
-        open_layer(content, Some(&mut self.inflation), true, handle)
+        open_layer(content, Some(&mut self.decompression), true, handle)
     }
 
     /// Frames `payload`, a message or compound, into `datagram`, which is cleared first. Set
     /// `checksum` if the receiver is known to support it.
     pub fn seal(&mut self, payload: &[u8], checksum: bool, datagram: &mut Vec<u8>) {
-        let Settings { label, .. } = &self.settings;
+        let WireSettings { label, .. } = &self.settings;
         datagram.clear();
         append_label(label, datagram);
-        let deflater = self.settings.compress.then_some(&mut self.deflater);
-        let write = |out: &mut Vec<u8>| append_content(payload, checksum, deflater, out);
+        let compressor = self.settings.compress.then_some(&mut self.compressor);
+        let write = |out: &mut Vec<u8>| append_content(payload, checksum, compressor, out);
         if !self.settings.verify_outgoing {
             return write(datagram);
         }
@@ -129,24 +129,24 @@ impl Codec {
     pub fn overhead(&self) -> usize {
         let label = match self.settings.label.len() {
             0 => 0,
-            octets => 2 + octets,
+            bytes => 2 + bytes,
         };
         let encryption = if self.keyring.load().is_some() {
-            SEAL_OCTETS
+            ENCRYPTION_OVERHEAD
         } else {
             0
         };
-        label + encryption + CHECKSUM_OCTETS
+        label + encryption + CHECKSUM_BYTES
     }
 }
 
 /// Decoder and buffer for the compressed parts of packets.
 #[derive(Debug)]
-struct Inflation {
-    inflater: Inflater,
-    room: Vec<u8>,
+struct Decompression {
+    decompressor: Decompressor,
+    buffer: Vec<u8>,
     /// The remaining decompression budget of the current packet.
-    octets_left: usize,
+    bytes_left: usize,
 }
 
 /// Appends the label header, which comes first. A pool without a label must send none.
@@ -166,11 +166,11 @@ fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], DropRea
             Err(DropReason::Label)
         };
     };
-    let (octets, labelled) = labelled.split_first().ok_or(DropReason::Label)?;
-    let (theirs, content) = labelled
-        .split_at_checked((*octets).into())
+    let (bytes, labelled) = labelled.split_first().ok_or(DropReason::Label)?;
+    let (packet_label, content) = labelled
+        .split_at_checked((*bytes).into())
         .ok_or(DropReason::Label)?;
-    if theirs.is_empty() || theirs != label {
+    if packet_label.is_empty() || packet_label != label {
         return Err(DropReason::Label);
     }
     Ok(content)
@@ -195,21 +195,24 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
 /// no decompressor inside compressed data and allows no compound inside a compound.
 fn open_layer(
     content: &[u8],
-    inflation: Option<&mut Inflation>,
-    compound: bool,
+    decompression: Option<&mut Decompression>,
+    allow_compound: bool,
     handle: &mut dyn FnMut(Message<'_>),
 ) -> Result<(), DropReason> {
     match content.split_first() {
         Some((&kind::COMPRESSED, body)) => {
-            let inflation = inflation.ok_or(DropReason::Malformed("nested compression"))?;
+            let decompression = decompression.ok_or(DropReason::Malformed("nested compression"))?;
             let compressed = read_compressed(body)?;
-            let (inflater, room) = (&mut inflation.inflater, &mut inflation.room);
-            let octets = inflater.inflate(compressed, room, inflation.octets_left)?;
-            inflation.octets_left -= octets;
-            let content = room.get(..octets).unwrap_or_default();
-            open_layer(content, None, compound, handle)
+            let (decompressor, buffer) =
+                (&mut decompression.decompressor, &mut decompression.buffer);
+            let bytes = decompressor.decompress(compressed, buffer, decompression.bytes_left)?;
+            decompression.bytes_left -= bytes;
+            let content = buffer.get(..bytes).unwrap_or_default();
+            open_layer(content, None, allow_compound, handle)
         }
-        Some((&kind::COMPOUND, body)) if compound => open_compound(body, inflation, handle),
+        Some((&kind::COMPOUND, body)) if allow_compound => {
+            open_compound(body, decompression, handle)
+        }
         Some((&kind::COMPOUND, _)) => Err(DropReason::Malformed("nested compound")),
         _ => {
             handle(Message::decode(content)?);
@@ -222,7 +225,7 @@ fn open_layer(
 /// parts are delivered even if others are truncated or malformed.
 fn open_compound(
     body: &[u8],
-    mut inflation: Option<&mut Inflation>,
+    mut decompression: Option<&mut Decompression>,
     handle: &mut dyn FnMut(Message<'_>),
 ) -> Result<(), DropReason> {
     const TABLE: DropReason = DropReason::Malformed("lengths of a compound are cut");
@@ -238,7 +241,12 @@ fn open_compound(
             return outcome.and(Err(DropReason::Malformed("parts of a compound are cut")));
         };
         bodies = rest;
-        outcome = outcome.and(open_layer(part, inflation.as_deref_mut(), false, handle));
+        outcome = outcome.and(open_layer(
+            part,
+            decompression.as_deref_mut(),
+            false,
+            handle,
+        ));
     }
     outcome
 }
@@ -246,7 +254,7 @@ fn open_compound(
 fn append_content(
     payload: &[u8],
     checksum: bool,
-    deflater: Option<&mut Deflater>,
+    compressor: Option<&mut Compressor>,
     out: &mut Vec<u8>,
 ) {
     let start = out.len();
@@ -254,17 +262,17 @@ fn append_content(
         out.extend_from_slice(&[kind::CHECKSUM, 0, 0, 0, 0]);
     }
     let content_at = out.len();
-    match deflater {
-        Some(deflater) => {
-            deflater.append_packet(payload, out);
+    match compressor {
+        Some(compressor) => {
+            compressor.append_packet(payload, out);
         }
         None => out.extend_from_slice(payload),
     }
     if checksum {
         let (head, content) = out.split_at_mut(content_at);
         let sum = crc32fast::hash(content).to_be_bytes();
-        if let Some(room) = head.get_mut(start + 1..) {
-            room.copy_from_slice(&sum);
+        if let Some(buffer) = head.get_mut(start + 1..) {
+            buffer.copy_from_slice(&sum);
         }
     }
 }
@@ -272,7 +280,7 @@ fn append_content(
 /// Appends the encoded messages in `parts` as one compound.
 ///
 /// # Panics
-/// There are more than [`PARTS_MAX`], or one is longer than a datagram.
+/// There are more than [`MAX_PARTS`], or one is longer than a datagram.
 pub fn append_compound<'a>(
     parts: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
     out: &mut Vec<u8>,

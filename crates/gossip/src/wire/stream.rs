@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 
 use herald_base::msgpack::{Reader, Writer, read_map};
 
-use super::fields::{address, meta, name_or_empty, named, versions};
+use super::fields::{decode_address, name_or_empty, read_versions, require_name, validate_meta};
 use super::{Ack, MessageError, Ping, Versions, kind};
 
 /// Maximum size of the user state or a user message. Larger ones are rejected before they are read.
-pub const USER_OCTETS_MAX: usize = 20 << 20;
+pub const MAX_USER_BYTES: usize = 20 << 20;
 
 /// Limits on the counts that a stream announces. Larger counts are rejected before anything is read
 /// or allocated.
@@ -17,21 +17,21 @@ pub(super) struct Limits {
     /// Nodes of a push/pull.
     pub(super) nodes: usize,
     /// Size in bytes of the user state or a user message.
-    pub(super) user_octets: usize,
+    pub(super) user_bytes: usize,
 }
 
 /// The limits of every stream that this node reads.
 pub(super) const LIMITS: Limits = Limits {
     nodes: 1 << 20,
-    user_octets: USER_OCTETS_MAX,
+    user_bytes: MAX_USER_BYTES,
 };
 
 /// The highest valid state value, which means left.
-const STATE_MAX: u8 = 3;
+const MAX_STATE: u8 = 3;
 
 /// A node's entry in a push/pull, borrowing from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeState<'a> {
+pub struct PushPullNode<'a> {
     /// The node's name.
     pub name: &'a str,
     /// The node's address. Port 0 means the receiver's own port.
@@ -52,14 +52,14 @@ pub struct PushPull<'a> {
     /// Whether the initiator is joining.
     pub join: bool,
     /// The nodes that the sender knows.
-    pub nodes: Vec<NodeState<'a>>,
+    pub nodes: Vec<PushPullNode<'a>>,
     /// State of the layer above.
     pub user_state: &'a [u8],
 }
 
 impl PushPull<'_> {
     /// Marks the named nodes as dead, whatever the sender reported.
-    pub fn set_dead(&mut self, names: &[String]) {
+    pub fn mark_dead(&mut self, names: &[String]) {
         for node in &mut self.nodes {
             if names.iter().any(|name| name == node.name) {
                 node.state = 2;
@@ -89,21 +89,21 @@ impl<'a> StreamMessage<'a> {
     ///
     /// # Errors
     /// The message is malformed or exceeds a limit.
-    pub fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = octets
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
+        let (kind, body) = bytes
             .split_first()
             .ok_or(MessageError("message without a type"))?;
         let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PUSH_PULL => Self::PushPull(PushPull::decode(reader)?),
             kind::USER => {
-                let octets = read_user_header(reader, LIMITS)?;
-                Self::User(reader.take(octets)?)
+                let bytes = read_user_header(reader, LIMITS)?;
+                Self::User(reader.take(bytes)?)
             }
             kind::PING => Self::Ping(Ping::decode(reader)?),
             kind::ACK => Self::Ack(Ack::decode(reader)?),
             kind::ERROR => {
-                read_map!(reader { b"Error" => text = reader.text()?, });
+                read_map!(reader { b"Error" => text = reader.string()?, });
                 Self::Error(text)
             }
             _ => return Err(MessageError("message type is not supported on streams")),
@@ -111,7 +111,7 @@ impl<'a> StreamMessage<'a> {
     }
 
     /// Returns the encoded plaintext content.
-    pub fn to_octets(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode(&mut out);
         out
@@ -122,11 +122,11 @@ impl<'a> StreamMessage<'a> {
         let writer = &mut Writer::old(out);
         match self {
             Self::PushPull(state) => state.encode(writer),
-            Self::User(octets) => {
+            Self::User(bytes) => {
                 writer.raw(&[kind::USER]);
                 writer.map(1);
-                writer.key("UserMsgLen").unsigned(octets.len() as u64);
-                writer.raw(octets);
+                writer.key("UserMsgLen").unsigned(bytes.len() as u64);
+                writer.raw(bytes);
             }
             Self::Ping(ping) => {
                 writer.raw(&[kind::PING]);
@@ -139,7 +139,7 @@ impl<'a> StreamMessage<'a> {
             Self::Error(text) => {
                 writer.raw(&[kind::ERROR]);
                 writer.map(1);
-                writer.key("Error").text(text);
+                writer.key("Error").string(text);
             }
         }
     }
@@ -149,7 +149,7 @@ impl<'a> StreamMessage<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PushPullHeader {
     pub(super) nodes: usize,
-    pub(super) user_octets: usize,
+    pub(super) user_bytes: usize,
     join: bool,
 }
 
@@ -159,18 +159,18 @@ impl PushPullHeader {
     pub(super) fn decode(reader: &mut Reader<'_>, limits: Limits) -> Result<Self, MessageError> {
         read_map!(reader {
             b"Nodes" => nodes: usize = reader.unsigned()?,
-            b"UserStateLen" => user_octets: usize = reader.unsigned()?,
+            b"UserStateLen" => user_bytes: usize = reader.unsigned()?,
             b"Join" => join = reader.boolean()?,
         });
         if nodes > limits.nodes {
             return Err(MessageError("number of nodes exceeds the limit"));
         }
-        if user_octets > limits.user_octets {
+        if user_bytes > limits.user_bytes {
             return Err(MessageError("length of the user state exceeds the limit"));
         }
         Ok(Self {
             nodes,
-            user_octets,
+            user_bytes,
             join,
         })
     }
@@ -184,12 +184,12 @@ impl<'a> PushPull<'a> {
         for _ in 0..header.nodes {
             // Skip a node that exceeds a limit. Peers admit such nodes, and one of them must not
             // block the exchange of all others.
-            nodes.extend(NodeState::decode(&mut Reader::new(reader.raw()?)).ok());
+            nodes.extend(PushPullNode::decode(&mut Reader::new(reader.raw()?)).ok());
         }
         Ok(Self {
             join: header.join,
             nodes,
-            user_state: reader.take(header.user_octets)?,
+            user_state: reader.take(header.user_bytes)?,
         })
     }
 
@@ -208,24 +208,24 @@ impl<'a> PushPull<'a> {
     }
 }
 
-impl<'a> NodeState<'a> {
+impl<'a> PushPullNode<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         read_map!(reader {
             b"Name" => name = name_or_empty(reader)?,
-            b"Addr" => ip = reader.octets()?,
+            b"Addr" => ip = reader.bytes()?,
             b"Port" => port = reader.unsigned()?,
-            b"Meta" => meta_octets = reader.octets()?,
+            b"Meta" => meta_bytes = reader.bytes()?,
             b"Incarnation" => incarnation = reader.unsigned()?,
             b"State" => state: u8 = reader.unsigned()?,
-            b"Vsn" => spoken = versions(reader)?,
+            b"Vsn" => spoken = read_versions(reader)?,
         });
-        if state > STATE_MAX {
+        if state > MAX_STATE {
             return Err(MessageError("state of a node is unknown"));
         }
         Ok(Self {
-            name: named(name)?,
-            address: address(ip, port)?,
-            meta: meta(meta_octets)?,
+            name: require_name(name)?,
+            address: decode_address(ip, port)?,
+            meta: validate_meta(meta_bytes)?,
             incarnation,
             state,
             versions: spoken.unwrap_or(Versions([0; 6])),
@@ -236,11 +236,11 @@ impl<'a> NodeState<'a> {
         writer.map(7);
         writer.key("Addr").ip(self.address.ip().to_canonical());
         writer.key("Incarnation").unsigned(self.incarnation);
-        writer.key("Meta").octets(self.meta);
-        writer.key("Name").text(self.name);
+        writer.key("Meta").bytes(self.meta);
+        writer.key("Name").string(self.name);
         writer.key("Port").unsigned(self.address.port());
         writer.key("State").unsigned(self.state);
-        writer.key("Vsn").octets(&self.versions.0);
+        writer.key("Vsn").bytes(&self.versions.0);
     }
 }
 
@@ -249,9 +249,9 @@ pub(super) fn read_user_header(
     reader: &mut Reader<'_>,
     limits: Limits,
 ) -> Result<usize, MessageError> {
-    read_map!(reader { b"UserMsgLen" => octets: usize = reader.unsigned()?, });
-    if octets > limits.user_octets {
+    read_map!(reader { b"UserMsgLen" => bytes: usize = reader.unsigned()?, });
+    if bytes > limits.user_bytes {
         return Err(MessageError("length of the user message exceeds the limit"));
     }
-    Ok(octets)
+    Ok(bytes)
 }

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use herald_types::Status;
 
-use super::{Deadline, Outcome, passing, report, text};
-use crate::Report;
+use super::{Deadline, RunResult, passing, report, truncate_lossy};
+use crate::CheckResult;
 
 /// Timeout of one lookup.
-const LOOK_LIMIT: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the target of an alias.
-pub trait Probe: Sync {
+pub trait AliasResolver: Sync {
     /// Returns the checks that determine the health of `service` on `node`, or of the node alone if
     /// `service` is empty. An empty `node` is the local one. The alias itself is excluded.
     ///
     /// # Errors
     /// The lookup failed; the string says why.
-    fn look(
+    fn resolve(
         &self,
         node: &str,
         service: &str,
@@ -30,12 +30,12 @@ pub enum AliasTarget {
     /// The node or service does not exist. The message names it.
     Unknown(String),
     /// Its checks.
-    Known(Vec<FollowedCheck>),
+    Known(Vec<AliasedCheck>),
 }
 
 /// A check of an alias's target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FollowedCheck {
+pub struct AliasedCheck {
     /// Its name.
     pub name: Box<str>,
     /// Its status.
@@ -45,22 +45,25 @@ pub struct FollowedCheck {
 }
 
 pub(super) async fn run(
-    probe: &impl Probe,
+    resolver: &impl AliasResolver,
     node: &str,
     service: &str,
-    octets_max: usize,
-) -> Outcome {
-    let late = |limit| format!("the alias target could not be looked up within {limit:?}");
-    let deadline = Deadline::after(LOOK_LIMIT);
-    match deadline.or_late(probe.look(node, service), late).await? {
-        AliasTarget::Known(checks) => Ok(worst(&checks, octets_max)),
+    max_bytes: usize,
+) -> RunResult {
+    let on_timeout = |limit| format!("the alias target could not be looked up within {limit:?}");
+    let deadline = Deadline::after(LOOKUP_TIMEOUT);
+    match deadline
+        .within_or_else(resolver.resolve(node, service), on_timeout)
+        .await?
+    {
+        AliasTarget::Known(checks) => Ok(worst_result(&checks, max_bytes)),
         AliasTarget::Unknown(what) => Err(what),
     }
 }
 
 /// Returns the result of the worst check, the first on a tie. Aliases in a cycle quote each other,
 /// but the output limit bounds that.
-fn worst(checks: &[FollowedCheck], octets_max: usize) -> Report {
+fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
     let failing = checks
         .iter()
         // `max_by_key` returns the last maximum, so reverse to get the first.
@@ -70,8 +73,8 @@ fn worst(checks: &[FollowedCheck], octets_max: usize) -> Report {
     match failing {
         Some(check) => {
             let (name, output) = (&check.name, &check.output);
-            let said = format!("Aliased check {name:?} failing: {output}");
-            report(check.status, text(said.as_bytes(), octets_max))
+            let message = format!("Aliased check {name:?} failing: {output}");
+            report(check.status, truncate_lossy(message.as_bytes(), max_bytes))
         }
         None if checks.is_empty() => passing("No checks found."),
         None => passing("All checks passing."),
@@ -82,8 +85,8 @@ fn worst(checks: &[FollowedCheck], octets_max: usize) -> Report {
 mod tests {
     use super::*;
 
-    fn check(name: &str, status: Status) -> FollowedCheck {
-        FollowedCheck {
+    fn check(name: &str, status: Status) -> AliasedCheck {
+        AliasedCheck {
             name: name.into(),
             status,
             output: "out".into(),
@@ -91,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_check_decides() {
+    fn worst_check_determines_status() {
         let (bad, warning) = (Status::Critical, Status::Warning);
         let checks = [
             check("a", Status::Passing),
@@ -99,33 +102,36 @@ mod tests {
             check("c", bad),
             check("d", bad),
         ];
-        let said = |checks: &[FollowedCheck]| {
-            let report = worst(checks, 4_096);
+        let message = |checks: &[AliasedCheck]| {
+            let report = worst_result(checks, 4_096);
             format!("{} {}", report.status, report.output)
         };
-        assert_eq!(said(&checks), "critical Aliased check \"c\" failing: out");
         assert_eq!(
-            said(&checks[..2]),
+            message(&checks),
+            "critical Aliased check \"c\" failing: out"
+        );
+        assert_eq!(
+            message(&checks[..2]),
             "warning Aliased check \"b\" failing: out"
         );
-        assert_eq!(said(&checks[..1]), "passing All checks passing.");
-        assert_eq!(said(&[]), "passing No checks found.");
+        assert_eq!(message(&checks[..1]), "passing All checks passing.");
+        assert_eq!(message(&[]), "passing No checks found.");
     }
     #[test]
-    fn aliases_that_follow_each_other_come_to_an_end() {
+    fn alias_cycle_output_is_bounded() {
         let mut output = Box::<str>::default();
         for _ in 0..1_000 {
-            let quoted = FollowedCheck {
+            let quoted = AliasedCheck {
                 output: output.clone(),
                 ..check("a", Status::Critical)
             };
-            output = worst(&[quoted], 4_096).output;
+            output = worst_result(&[quoted], 4_096).output;
         }
-        let quoted = FollowedCheck {
+        let quoted = AliasedCheck {
             output: output.clone(),
             ..check("a", Status::Critical)
         };
-        assert_eq!(worst(&[quoted], 4_096).output, output);
+        assert_eq!(worst_result(&[quoted], 4_096).output, output);
         assert_eq!(output.len(), 4_096);
     }
 }

@@ -1,6 +1,6 @@
 //! Connects to check targets: parses `host:port`, resolves names and dials.
 //!
-//! **Invariant**: every address that a check connects to has passed the [`Guard`].
+//! **Invariant**: every address that a check connects to has passed the [`AddressFilter`].
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -10,16 +10,16 @@ use tokio::sync::Semaphore;
 
 use herald_base::clock;
 use herald_client::address::Target;
-use herald_client::exchange::reason;
+use herald_client::exchange::format_io_error;
 
 use super::Deadline;
-use super::guard::Guard;
+use super::address_filter::AddressFilter;
 
 /// Maximum concurrent name lookups. A lookup in the system resolver cannot be cancelled, and holds
 /// its permit until it returns.
-const LOOKUPS_MAX: usize = 64;
+const MAX_LOOKUPS: usize = 64;
 /// Maximum addresses tried per name.
-const ADDRESSES_MAX: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// Parses `host:port`, with an IPv6 address in brackets.
 pub(super) fn parse_target(text: &str) -> Result<Target, String> {
@@ -41,21 +41,21 @@ pub(super) fn parse_target(text: &str) -> Result<Target, String> {
 #[derive(Debug)]
 pub(super) struct Dialer {
     lookups: Arc<Semaphore>,
-    pub(super) guard: Guard,
+    pub(super) filter: AddressFilter,
 }
 
 impl Dialer {
     pub(super) fn new() -> Self {
         Self {
-            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
-            guard: Guard::default(),
+            lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)),
+            filter: AddressFilter::default(),
         }
     }
 
     /// Resolves `target` to the addresses that checks may reach, in resolver order. Never returns
     /// an empty list. The caller applies the timeout.
-    pub(super) async fn addresses(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
-        self.guard.admit(self.look_up(target).await?)
+    pub(super) async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
+        self.filter.retain_allowed(self.look_up(target).await?)
     }
 
     async fn look_up(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
@@ -68,14 +68,14 @@ impl Dialer {
         let lookup = move || {
             let _permit = permit;
             let found = (host.as_str(), port).to_socket_addrs();
-            found.map(|found| found.take(ADDRESSES_MAX).collect::<Vec<_>>())
+            found.map(|found| found.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
         let found = tokio::task::spawn_blocking(lookup)
             .await
             .map_err(|error| failed(error.to_string()))?;
         match found {
             Ok(found) if !found.is_empty() => Ok(found),
-            Err(error) if error.raw_os_error().is_some() => Err(failed(reason(&error))),
+            Err(error) if error.raw_os_error().is_some() => Err(failed(format_io_error(&error))),
             _ => Err(failed("no such host".to_owned())),
         }
     }
@@ -87,20 +87,22 @@ impl Dialer {
         target: &Target,
         deadline: Deadline,
     ) -> Result<TcpStream, String> {
-        let late = |_| format!("dial tcp {target}: i/o timeout");
-        let addresses = deadline.or_late(self.addresses(target), late).await?;
-        let mut first = None;
+        let on_timeout = |_| format!("dial tcp {target}: i/o timeout");
+        let addresses = deadline
+            .within_or_else(self.resolve_allowed(target), on_timeout)
+            .await?;
+        let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
             let left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
             let share = deadline.at.saturating_duration_since(clock::now()) / left;
             let error = match tokio::time::timeout(share, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => format!("dial tcp {address}: {}", reason(&error)),
+                Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),
                 Err(_) => format!("dial tcp {address}: i/o timeout"),
             };
-            first.get_or_insert(error);
+            first_error.get_or_insert(error);
         }
-        Err(first.unwrap_or_else(|| late(deadline.limit)))
+        Err(first_error.unwrap_or_else(|| on_timeout(deadline.timeout)))
     }
 }
 
@@ -109,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_are_host_and_port() {
+    fn parses_host_and_port() {
         for (text, shown) in [
             ("127.0.0.1:80", "127.0.0.1:80"),
             ("[::1]:8080", "[::1]:8080"),
@@ -131,18 +133,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_is_none_says_so() {
+    async fn unknown_name_reports_no_such_host() {
         let target = parse_target("no-such-host.invalid:80").unwrap();
-        let error = Dialer::new().addresses(&target).await.unwrap_err();
+        let error = Dialer::new().resolve_allowed(&target).await.unwrap_err();
         assert_eq!(error, "dial tcp: lookup no-such-host.invalid: no such host");
     }
 
     #[tokio::test]
-    async fn a_name_that_leads_to_a_closed_address_is_refused() {
+    async fn name_resolving_to_blocked_address_is_rejected() {
         // The resolver accepts an IPv4 address written as one integer.
         for host in ["169.254.169.254", "2852039166"] {
             let target = parse_target(&format!("{host}:80")).unwrap();
-            let error = Dialer::new().addresses(&target).await.unwrap_err();
+            let error = Dialer::new().resolve_allowed(&target).await.unwrap_err();
             assert!(
                 error.starts_with("dial tcp 169.254.169.254:80: "),
                 "{error}"

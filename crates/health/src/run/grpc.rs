@@ -10,27 +10,35 @@ use hyper::{HeaderMap, Request, StatusCode};
 use herald_client::exchange::drive;
 
 use super::dial::parse_target;
-use super::tls::Security;
-use super::{Outcome, Run, http2, passing};
+use super::tls::TlsOptions;
+use super::{RunContext, RunResult, http2, passing};
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
 /// Maximum size of a response. A normal one has seven bytes.
-const ANSWER_OCTETS_MAX: usize = 4 * 1024;
+const MAX_RESPONSE_BYTES: usize = 4 * 1024;
 /// Maximum length of a service name.
-const NAME_OCTETS_MAX: usize = 4 * 1024;
+const MAX_NAME_BYTES: usize = 4 * 1024;
 /// `SERVING` of `HealthCheckResponse.ServingStatus`.
 const SERVING: u64 = 1;
 /// The `grpc-status` of a successful call.
 const OK: &str = "0";
 
-pub(super) async fn run(run: Run<'_>, target: &str, security: Option<Security<'_>>) -> Outcome {
+pub(super) async fn run(
+    run: RunContext<'_>,
+    target: &str,
+    security: Option<TlsOptions<'_>>,
+) -> RunResult {
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let failed = |error| format!("gRPC check {target}: {error}");
     let parsed = parse_target(address).map_err(failed)?;
     let (sender, connection) = http2::open(run, &parsed, security).await.map_err(failed)?;
     let scheme = if security.is_some() { "https" } else { "http" };
     let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
-    let status = match run.answer(drive(call, connection)).await.map_err(failed)? {
+    let status = match run
+        .await_response(drive(call, connection))
+        .await
+        .map_err(failed)?
+    {
         SERVING => return Ok(passing(format!("gRPC check {target}: success"))),
         0 => "UNKNOWN",
         2 => "NOT_SERVING",
@@ -42,23 +50,23 @@ pub(super) async fn run(run: Run<'_>, target: &str, security: Option<Security<'_
 
 /// Calls the health service and returns the serving status.
 async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<u64, String> {
-    let message = request_message(service)?;
+    let message = encode_request(service)?;
     let request = Request::post(url)
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", concat!("herald/", env!("CARGO_PKG_VERSION")))
         .body(())
         .map_err(|error| error.to_string())?;
-    let broken = |error: h2::Error| error.to_string();
-    let mut sender = sender.ready().await.map_err(broken)?;
-    let (answer, mut body) = sender.send_request(request, false).map_err(broken)?;
-    body.send_data(message, true).map_err(broken)?;
-    read(answer).await
+    let to_message = |error: h2::Error| error.to_string();
+    let mut sender = sender.ready().await.map_err(to_message)?;
+    let (response, mut body) = sender.send_request(request, false).map_err(to_message)?;
+    body.send_data(message, true).map_err(to_message)?;
+    read_response(response).await
 }
 
-async fn read(answer: ResponseFuture) -> Result<u64, String> {
-    let broken = |error: h2::Error| error.to_string();
-    let (head, mut body) = answer.await.map_err(broken)?.into_parts();
+async fn read_response(response: ResponseFuture) -> Result<u64, String> {
+    let to_message = |error: h2::Error| error.to_string();
+    let (head, mut body) = response.await.map_err(to_message)?.into_parts();
     if head.status != StatusCode::OK {
         return Err(format!(
             "the server answers with HTTP status {}",
@@ -66,25 +74,25 @@ async fn read(answer: ResponseFuture) -> Result<u64, String> {
         ));
     }
     // A trailers-only response has its gRPC status in the headers.
-    outcome(&head.headers)?;
-    let mut octets = Vec::new();
+    check_grpc_status(&head.headers)?;
+    let mut bytes = Vec::new();
     while let Some(data) = body.data().await {
-        let data = data.map_err(broken)?;
-        if octets.len() + data.len() > ANSWER_OCTETS_MAX {
-            return Err(format!("the answer has over {ANSWER_OCTETS_MAX} octets"));
+        let data = data.map_err(to_message)?;
+        if bytes.len() + data.len() > MAX_RESPONSE_BYTES {
+            return Err(format!("the answer has over {MAX_RESPONSE_BYTES} octets"));
         }
-        octets.extend_from_slice(&data);
+        bytes.extend_from_slice(&data);
         // This fails only when releasing more than was received.
         drop(body.flow_control().release_capacity(data.len()));
     }
-    if let Some(trailers) = body.trailers().await.map_err(broken)? {
-        outcome(&trailers)?;
+    if let Some(trailers) = body.trailers().await.map_err(to_message)? {
+        check_grpc_status(&trailers)?;
     }
-    serving_status(&octets).ok_or_else(|| "the response is not a health status".to_owned())
+    decode_serving_status(&bytes).ok_or_else(|| "the response is not a health status".to_owned())
 }
 
 /// Fails if `headers` contain a `grpc-status` other than OK.
-fn outcome(headers: &HeaderMap) -> Result<(), String> {
+fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
     let text = |name| {
         let value = headers.get(name).map(hyper::header::HeaderValue::as_bytes);
         String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
@@ -99,12 +107,12 @@ fn outcome(headers: &HeaderMap) -> Result<(), String> {
 }
 
 /// Encodes `HealthCheckRequest { service }` with the gRPC prefix.
-fn request_message(service: &str) -> Result<Bytes, String> {
-    let octets = service.len();
-    let length = u32::try_from(octets)
+fn encode_request(service: &str) -> Result<Bytes, String> {
+    let bytes = service.len();
+    let length = u32::try_from(bytes)
         .ok()
-        .filter(|_| octets <= NAME_OCTETS_MAX)
-        .ok_or_else(|| format!("service name of {octets} octets, at most {NAME_OCTETS_MAX}"))?;
+        .filter(|_| bytes <= MAX_NAME_BYTES)
+        .ok_or_else(|| format!("service name of {bytes} octets, at most {MAX_NAME_BYTES}"))?;
     let mut message = Vec::new();
     if length > 0 {
         // Field 1, length-delimited, followed by the length as a varint.
@@ -123,8 +131,8 @@ fn request_message(service: &str) -> Result<Bytes, String> {
 
 /// Decodes `HealthCheckResponse.status`, skipping unknown fields. Returns `None` if the message is
 /// malformed.
-fn serving_status(octets: &[u8]) -> Option<u64> {
-    let (&[0, length @ ..], message) = octets.split_first_chunk::<5>()? else {
+fn decode_serving_status(bytes: &[u8]) -> Option<u64> {
+    let (&[0, length @ ..], message) = bytes.split_first_chunk::<5>()? else {
         return None; // compressed, which the request did not offer
     };
     if usize::try_from(u32::from_be_bytes(length)).ok()? != message.len() {
@@ -132,14 +140,14 @@ fn serving_status(octets: &[u8]) -> Option<u64> {
     }
     let (mut status, mut rest) = (0, message);
     while !rest.is_empty() {
-        let key = varint(&mut rest)?;
+        let key = read_varint(&mut rest)?;
         // The low three bits are the protobuf wire type, the rest the field number.
         match key & 7 {
-            0 if key >> 3 == 1 => status = varint(&mut rest)?,
-            0 => _ = varint(&mut rest)?,
+            0 if key >> 3 == 1 => status = read_varint(&mut rest)?,
+            0 => _ = read_varint(&mut rest)?,
             1 => rest = rest.get(8..)?,
             2 => {
-                let length = usize::try_from(varint(&mut rest)?).ok()?;
+                let length = usize::try_from(read_varint(&mut rest)?).ok()?;
                 rest = rest.get(length..)?;
             }
             5 => rest = rest.get(4..)?,
@@ -149,7 +157,7 @@ fn serving_status(octets: &[u8]) -> Option<u64> {
     Some(status)
 }
 
-fn varint(rest: &mut &[u8]) -> Option<u64> {
+fn read_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let (first, tail) = rest.split_first()?;
@@ -170,23 +178,23 @@ mod tests {
 
     #[test]
     fn the_request_names_the_service() {
-        assert_eq!(&*request_message("").unwrap(), [0, 0, 0, 0, 0]);
+        assert_eq!(&*encode_request("").unwrap(), [0, 0, 0, 0, 0]);
         assert_eq!(
-            &*request_message("web").unwrap(),
+            &*encode_request("web").unwrap(),
             [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']
         );
-        let long = request_message(&"x".repeat(200)).unwrap();
+        let long = encode_request(&"x".repeat(200)).unwrap();
         assert_eq!(long.get(..8), Some(&[0, 0, 0, 0, 203, 0x0a, 0xc8, 1][..]));
-        assert!(request_message(&"x".repeat(5_000)).is_err());
+        assert!(encode_request(&"x".repeat(5_000)).is_err());
     }
 
     #[test]
-    fn the_status_is_read_past_fields_that_are_not_known() {
-        assert_eq!(serving_status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
+    fn status_decoding_skips_unknown_fields() {
+        assert_eq!(decode_serving_status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
         // A missing field means the default, UNKNOWN.
-        assert_eq!(serving_status(&[0, 0, 0, 0, 0]), Some(0));
+        assert_eq!(decode_serving_status(&[0, 0, 0, 0, 0]), Some(0));
         let later = [0, 0, 0, 0, 7, 0x12, 1, b'x', 0x18, 5, 8, 2];
-        assert_eq!(serving_status(&later), Some(2));
+        assert_eq!(decode_serving_status(&later), Some(2));
         for bad in [
             &[][..],
             &[1, 0, 0, 0, 2, 8, 1],
@@ -195,14 +203,14 @@ mod tests {
             &[0, 0, 0, 0, 2, 0x12, 9],
             &[0, 0, 0, 0, 2, 0x0f, 1],
         ] {
-            assert_eq!(serving_status(bad), None, "{bad:?}");
+            assert_eq!(decode_serving_status(bad), None, "{bad:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_octets_are_a_status_or_none(octets in prop::collection::vec(any::<u8>(), 0..64)) {
-            let _ = serving_status(&octets);
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+            let _ = decode_serving_status(&bytes);
         }
     }
 }

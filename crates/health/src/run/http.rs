@@ -10,25 +10,25 @@ use hyper::{Method, Request, Response, StatusCode};
 use url::{Position, Url};
 
 use herald_client::address::Target;
-use herald_client::exchange::{self, Body, Call};
+use herald_client::exchange::{self, Body, RequestLabel};
 use herald_types::Status;
 
-use super::tls::{Protocol, Security};
-use super::{Outcome, Run, report, text};
-use crate::{Http, Report};
+use super::tls::{Alpn, TlsOptions};
+use super::{RunContext, RunResult, report, truncate_lossy};
+use crate::{CheckResult, HttpCheck};
 
 /// Maximum redirects followed.
-const REDIRECTS_MAX: u32 = 5;
+const MAX_REDIRECTS: u32 = 5;
 /// Maximum size of a response head.
-const HEAD_OCTETS_MAX: usize = 64 * 1024;
+const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// Maximum length of a response's reason phrase.
-const REASON_OCTETS_MAX: usize = 256;
+const MAX_REASON_BYTES: usize = 256;
 /// Services recognise health checks by this user agent.
 const USER_AGENT_CHECK: HeaderValue = HeaderValue::from_static("Consul Health Check");
 const ACCEPT_TEXT: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 /// Connection and framing headers, which a check cannot set.
-const FRAMING: [HeaderName; 7] = [
+const FRAMING_HEADERS: [HeaderName; 7] = [
     CONNECTION,
     CONTENT_LENGTH,
     EXPECT,
@@ -39,7 +39,7 @@ const FRAMING: [HeaderName; 7] = [
 ];
 
 /// One request of a check.
-struct Ask {
+struct CheckRequest {
     method: Method,
     url: Url,
     headers: HeaderMap,
@@ -47,67 +47,82 @@ struct Ask {
 }
 
 /// Sends the check's request, follows redirects, and evaluates the final response.
-pub(super) async fn run(run: Run<'_>, check: &Http) -> Outcome {
-    let invalid = |problem| format!("{} {:?}: {problem}", check.method, shown(&check.url));
-    let mut ask = Ask::new(check).map_err(invalid)?;
-    for _ in 0..=REDIRECTS_MAX {
-        let call = Call(ask.method.clone(), shown(ask.url.as_str()));
+pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
+    let invalid = |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
+    let mut request = CheckRequest::new(check).map_err(invalid)?;
+    for _ in 0..=MAX_REDIRECTS {
+        let call = RequestLabel(request.method.clone(), redact_url(request.url.as_str()));
         let failed = |problem: String| format!("{call}: {problem}");
-        let answer = send(run, check, &ask).await.map_err(failed)?;
-        let follows = !check.disable_redirects
-            && matches!(answer.status().as_u16(), 301 | 302 | 303 | 307 | 308);
-        let Some(location) = answer.headers().get(LOCATION).filter(|_| follows) else {
-            return Ok(judge(run, check, answer).await);
+        let response = send(run, check, &request).await.map_err(failed)?;
+        let is_redirect = !check.disable_redirects
+            && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+        let Some(location) = response.headers().get(LOCATION).filter(|_| is_redirect) else {
+            return Ok(evaluate(run, check, response).await);
         };
         let location = String::from_utf8_lossy(location.as_bytes());
-        ask = ask.redirect(answer.status(), &location).map_err(failed)?;
+        request = request
+            .redirect(response.status(), &location)
+            .map_err(failed)?;
     }
-    let call = Call(ask.method, shown(ask.url.as_str()));
-    Err(format!("{call}: stopped after {REDIRECTS_MAX} redirects"))
+    let call = RequestLabel(request.method, redact_url(request.url.as_str()));
+    Err(format!("{call}: stopped after {MAX_REDIRECTS} redirects"))
 }
 
 /// Sends one request and reads the response head.
-async fn send(run: Run<'_>, check: &Http, ask: &Ask) -> Result<Response<Body>, String> {
+async fn send(
+    run: RunContext<'_>,
+    check: &HttpCheck,
+    request: &CheckRequest,
+) -> Result<Response<Body>, String> {
     let name = &check.tls_server_name;
-    let security = Security::new(check.tls_skip_verify, name, Protocol::Http1);
-    let security = (ask.url.scheme() == "https").then_some(security);
-    let late = |limit| format!("tls: no handshake within {limit:?}");
-    let stream = run.connect(&ask.target()?, security, late).await?;
-    let sent = exchange::send(stream, ask.request()?, Some(HEAD_OCTETS_MAX));
-    run.answer(sent).await
+    let security = TlsOptions::new(check.tls_skip_verify, name, Alpn::Http1);
+    let security = (request.url.scheme() == "https").then_some(security);
+    let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
+    let stream = run
+        .connect(&request.target()?, security, on_timeout)
+        .await?;
+    let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
+    run.await_response(sent).await
 }
 
-async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report {
-    let code = answer.status();
+async fn evaluate(
+    run: RunContext<'_>,
+    check: &HttpCheck,
+    mut response: Response<Body>,
+) -> CheckResult {
+    let code = response.status();
     let status = match code {
         code if code.is_success() => Status::Passing,
         StatusCode::TOO_MANY_REQUESTS => Status::Warning,
         _ => Status::Critical,
     };
     // Show the reason phrase as the peer sent it, as in `404 Not Found`.
-    let reason = match answer.extensions().get::<hyper::ext::ReasonPhrase>() {
-        Some(own) => text(own.as_bytes(), REASON_OCTETS_MAX),
+    let reason = match response.extensions().get::<hyper::ext::ReasonPhrase>() {
+        Some(own) => truncate_lossy(own.as_bytes(), MAX_REASON_BYTES),
         None => code.canonical_reason().unwrap_or_default().to_owned(),
     };
-    let said = format!("{} {reason}", code.as_u16());
+    let status_line = format!("{} {reason}", code.as_u16());
     let mut body = Vec::new();
     let reading = async {
-        while body.len() < run.octets_max
-            && let Ok(Some(octets)) = answer.body_mut().next().await
+        while body.len() < run.max_output_bytes
+            && let Ok(Some(bytes)) = response.body_mut().next().await
         {
-            body.extend(octets.iter().take(run.octets_max - body.len()));
+            body.extend(bytes.iter().take(run.max_output_bytes - body.len()));
         }
     };
     // The status determines the result. If the body times out, show what has arrived.
     run.deadline.within(reading).await;
-    let (method, said) = (&check.method, said.trim_end());
-    let (url, body) = (shown(&check.url), text(&body, run.octets_max));
-    let output = format!("HTTP {method} {url}: {said} Output: {body}");
+    let (method, status_line) = (&check.method, status_line.trim_end());
+    let (url, body) = (
+        redact_url(&check.url),
+        truncate_lossy(&body, run.max_output_bytes),
+    );
+    let output = format!("HTTP {method} {url}: {status_line} Output: {body}");
     report(status, output)
 }
 
 /// Returns the URL with its password masked, for the check's output.
-fn shown(url: &str) -> String {
+fn redact_url(url: &str) -> String {
     match Url::parse(url) {
         Ok(mut parsed) if parsed.password().is_some() => {
             // This fails only for URLs that cannot have a password.
@@ -123,21 +138,21 @@ fn shown(url: &str) -> String {
     }
 }
 
-impl Http {
+impl HttpCheck {
     /// Checks for errors that would make every request fail.
     pub fn validate(&self) -> Result<(), String> {
-        Ask::new(self)?.target().map(drop)
+        CheckRequest::new(self)?.target().map(drop)
     }
 }
 
-impl Ask {
-    fn new(check: &Http) -> Result<Self, String> {
+impl CheckRequest {
+    fn new(check: &HttpCheck) -> Result<Self, String> {
         let url = Url::parse(&check.url).map_err(|error| error.to_string())?;
         let method = Method::from_bytes(check.method.as_bytes())
             .map_err(|_| "the method has characters that no method may have".to_owned())?;
         Ok(Self {
             method,
-            headers: headers(check, &url)?,
+            headers: build_headers(check, &url)?,
             url,
             body: Bytes::copy_from_slice(check.body.as_bytes()),
         })
@@ -147,18 +162,18 @@ impl Ask {
     /// that can register a check could use its own service to make this agent send requests to
     /// other hosts.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
-        let refused = |why: &str| format!("redirect to {location:?} is not followed: {why}");
+        let rejected = |why: &str| format!("redirect to {location:?} is not followed: {why}");
         let url = self.url.join(location);
-        let url = url.map_err(|error| refused(&error.to_string()))?;
+        let url = url.map_err(|error| rejected(&error.to_string()))?;
         if url.host_str() != self.url.host_str()
             || url.port_or_known_default() != self.url.port_or_known_default()
             || !matches!(url.scheme(), "http" | "https")
         {
-            return Err(refused("it leads to another host or port"));
+            return Err(rejected("it leads to another host or port"));
         }
         if self.url.scheme() == "https" && url.scheme() != "https" {
             // The headers of the check may hold secrets.
-            return Err(refused("it leaves TLS"));
+            return Err(rejected("it leaves TLS"));
         }
         // A method that may have side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).
         if !matches!(status.as_u16(), 307 | 308) && self.method != Method::HEAD {
@@ -178,7 +193,7 @@ impl Ask {
         Ok(Target::new(host, port))
     }
 
-    fn request(&self) -> Result<Request<Full<Bytes>>, String> {
+    fn to_request(&self) -> Result<Request<Full<Bytes>>, String> {
         let mut request = Request::builder()
             .method(self.method.clone())
             .uri(&self.url[Position::BeforePath..Position::AfterQuery])
@@ -190,12 +205,12 @@ impl Ask {
 }
 
 /// Builds the headers: the check's own, plus defaults for those it does not set.
-fn headers(check: &Http, url: &Url) -> Result<HeaderMap, String> {
+fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     let invalid = |name: &str| format!("header {name:?} has characters that no header may have");
     for (name, values) in &check.header {
         let key: HeaderName = name.parse().map_err(|_| invalid(name))?;
-        if FRAMING.contains(&key) {
+        if FRAMING_HEADERS.contains(&key) {
             continue;
         }
         for value in values {
@@ -215,13 +230,13 @@ fn headers(check: &Http, url: &Url) -> Result<HeaderMap, String> {
         headers.entry(name).or_insert(value);
     }
     if !url.username().is_empty() && !headers.contains_key(AUTHORIZATION) {
-        headers.insert(AUTHORIZATION, basic(url));
+        headers.insert(AUTHORIZATION, basic_auth(url));
     }
     Ok(headers)
 }
 
 /// Encodes the URL's user name and password as Basic credentials (RFC 7617 §2).
-fn basic(url: &Url) -> HeaderValue {
+fn basic_auth(url: &Url) -> HeaderValue {
     let decode = |part: &str| decode_percent(part.as_bytes());
     let mut pair = decode(url.username());
     pair.push(b':');
@@ -231,18 +246,18 @@ fn basic(url: &Url) -> HeaderValue {
 }
 
 /// Decodes `%XX` escapes (RFC 3986 §2.1).
-fn decode_percent(octets: &[u8]) -> Vec<u8> {
-    let digit = |octet: &u8| char::from(*octet).to_digit(16);
-    let mut decoded = Vec::with_capacity(octets.len());
-    let mut rest = octets;
+fn decode_percent(bytes: &[u8]) -> Vec<u8> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let mut decoded = Vec::with_capacity(bytes.len());
+    let mut rest = bytes;
     while let [first, tail @ ..] = rest {
         let pair = match tail {
             [high, low, ..] if *first == b'%' => digit(high).zip(digit(low)),
             _ => None,
         };
-        let octet = pair.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
-        decoded.push(octet.unwrap_or(*first));
-        rest = match octet {
+        let byte = pair.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
+        decoded.push(byte.unwrap_or(*first));
+        rest = match byte {
             Some(_) => tail.get(2..).unwrap_or_default(),
             None => tail,
         };
@@ -254,8 +269,8 @@ fn decode_percent(octets: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn check(url: &str) -> Http {
-        Http {
+    fn check(url: &str) -> HttpCheck {
+        HttpCheck {
             url: url.into(),
             header: Vec::new(),
             method: "POST".into(),
@@ -266,8 +281,8 @@ mod tests {
         }
     }
 
-    fn ask(url: &str) -> Ask {
-        Ask::new(&check(url)).unwrap()
+    fn check_request(url: &str) -> CheckRequest {
+        CheckRequest::new(&check(url)).unwrap()
     }
 
     #[test]
@@ -280,7 +295,7 @@ mod tests {
             "//other/x",
             "http://[::1",
         ] {
-            let error = ask("http://web/health")
+            let error = check_request("http://web/health")
                 .redirect(StatusCode::FOUND, location)
                 .err()
                 .unwrap();
@@ -291,14 +306,15 @@ mod tests {
             ("http://WEB:80/a", "http://web/a"),
             ("b", "http://web/b"),
         ] {
-            let next = ask("http://web/health").redirect(StatusCode::FOUND, location);
+            let next = check_request("http://web/health").redirect(StatusCode::FOUND, location);
             assert_eq!(next.unwrap().url.as_str(), url);
         }
     }
 
     #[test]
     fn redirects_do_not_leave_tls() {
-        let redirect = |url: &str, location| ask(url).redirect(StatusCode::FOUND, location);
+        let redirect =
+            |url: &str, location| check_request(url).redirect(StatusCode::FOUND, location);
         let error = redirect("https://web:8443/", "http://web:8443/").err();
         assert!(error.unwrap().contains("leaves TLS"));
         assert!(redirect("http://web:8443/", "https://web:8443/").is_ok());
@@ -308,7 +324,9 @@ mod tests {
     fn only_some_redirects_repeat_the_method() {
         for (status, method, body) in [(302, "GET", ""), (303, "GET", ""), (307, "POST", "body")] {
             let status = StatusCode::from_u16(status).unwrap();
-            let next = ask("http://web/a").redirect(status, "/b").unwrap();
+            let next = check_request("http://web/a")
+                .redirect(status, "/b")
+                .unwrap();
             assert_eq!(
                 (next.method.as_str(), &*next.body),
                 (method, body.as_bytes())
@@ -317,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_may_set_every_header_but_those_of_the_framing() {
+    fn check_may_set_any_header_except_framing() {
         let mut own = check("http://web:8080/");
         own.header = [
             ("host", vec!["other"]),
@@ -330,7 +348,7 @@ mod tests {
             (name.to_owned(), values)
         })
         .into();
-        let headers = headers(&own, &Url::parse(&own.url).unwrap()).unwrap();
+        let headers = build_headers(&own, &Url::parse(&own.url).unwrap()).unwrap();
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
         assert_eq!(value("host"), Some("other"));
         assert_eq!(value("accept"), Some("application/json"));
@@ -338,27 +356,30 @@ mod tests {
         assert_eq!(value("content-length"), None);
         assert_eq!(headers.get_all("x-a").iter().count(), 2);
         own.header = vec![("a b".to_owned(), vec![])];
-        assert!(Ask::new(&own).is_err());
+        assert!(CheckRequest::new(&own).is_err());
     }
 
     #[test]
-    fn credentials_of_the_url_are_sent_and_not_shown() {
+    fn url_credentials_are_sent_but_redacted() {
         let url = "http://us%65r:p%40ss@web/x";
-        let value = headers(&check(url), &Url::parse(url).unwrap()).unwrap();
+        let value = build_headers(&check(url), &Url::parse(url).unwrap()).unwrap();
         let value = value.get(AUTHORIZATION).unwrap();
         assert_eq!(value, "Basic dXNlcjpwQHNz");
-        assert!(!shown(url).contains("p%40ss"), "{}", shown(url));
-        assert_eq!(shown("http://web/a b"), "http://web/a b");
-        assert_eq!(shown("http://us:secret@[::1/x"), "xxxxx@[::1/x");
+        assert!(!redact_url(url).contains("p%40ss"), "{}", redact_url(url));
+        assert_eq!(redact_url("http://web/a b"), "http://web/a b");
+        assert_eq!(redact_url("http://us:secret@[::1/x"), "xxxxx@[::1/x");
     }
 
     #[test]
-    fn other_schemes_are_refused() {
+    fn other_schemes_are_rejected() {
         for url in ["file:///etc/passwd", "ftp://web/", "unix:/x"] {
-            assert!(ask(url).target().is_err(), "{url}");
+            assert!(check_request(url).target().is_err(), "{url}");
         }
         assert_eq!(
-            ask("https://[::1]/").target().unwrap().to_string(),
+            check_request("https://[::1]/")
+                .target()
+                .unwrap()
+                .to_string(),
             "[::1]:443"
         );
     }

@@ -5,46 +5,52 @@ use h2::client::{Builder, Connection, SendRequest};
 use hyper::body::Bytes;
 
 use herald_client::address::Target;
-use herald_client::exchange::{Stream, drive};
+use herald_client::exchange::{IoStream, drive};
 
 use super::dial::parse_target;
-use super::tls::Security;
-use super::{Outcome, Run, passing};
+use super::tls::TlsOptions;
+use super::{RunContext, RunResult, passing};
 
 /// The flow-control window of a connection.
-const WINDOW_OCTETS: u32 = 64 * 1024;
+const WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum size of a response's headers.
-const HEADER_OCTETS_MAX: u32 = 16 * 1024;
+const MAX_HEADER_BYTES: u32 = 16 * 1024;
 
 /// Connects, optionally over TLS, and performs the HTTP/2 handshake. The caller must drive the
 /// connection during requests.
 pub(super) async fn open(
-    run: Run<'_>,
+    run: RunContext<'_>,
     target: &Target,
-    security: Option<Security<'_>>,
-) -> Result<(SendRequest<Bytes>, Connection<Box<dyn Stream>>), String> {
-    let late = |limit| format!("no handshake with {target} within {limit:?}");
-    let stream = run.connect(target, security, late).await?;
+    security: Option<TlsOptions<'_>>,
+) -> Result<(SendRequest<Bytes>, Connection<Box<dyn IoStream>>), String> {
+    let on_timeout = |limit| format!("no handshake with {target} within {limit:?}");
+    let stream = run.connect(target, security, on_timeout).await?;
     let handshake = Builder::new()
-        .initial_window_size(WINDOW_OCTETS)
-        .initial_connection_window_size(WINDOW_OCTETS)
-        .max_header_list_size(HEADER_OCTETS_MAX)
+        .initial_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_header_list_size(MAX_HEADER_BYTES)
         .enable_push(false)
         .handshake(stream)
         .map_err(|error| error.to_string());
-    run.deadline.or_late(handshake, late).await
+    run.deadline.within_or_else(handshake, on_timeout).await
 }
 
 /// Passes if the peer speaks HTTP/2 and answers a PING frame (RFC 9113 §6.7).
-pub(super) async fn ping(run: Run<'_>, target: &str, security: Option<Security<'_>>) -> Outcome {
-    let unreached = |error| format!("Failed to dial to {target}: {error}");
-    let parsed = parse_target(target).map_err(unreached)?;
+pub(super) async fn ping(
+    run: RunContext<'_>,
+    target: &str,
+    security: Option<TlsOptions<'_>>,
+) -> RunResult {
+    let dial_error = |error| format!("Failed to dial to {target}: {error}");
+    let parsed = parse_target(target).map_err(dial_error)?;
     // The connection closes when its last sender is dropped.
-    let (_sender, mut connection) = open(run, &parsed, security).await.map_err(unreached)?;
+    let (_sender, mut connection) = open(run, &parsed, security).await.map_err(dial_error)?;
     let pinger = connection.ping_pong();
     let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection has no room for a ping")?;
     let pong = drive(pinger.ping(h2::Ping::opaque()), connection);
-    let pong = run.answer(pong.map_err(|error| error.to_string())).await;
+    let pong = run
+        .await_response(pong.map_err(|error| error.to_string()))
+        .await;
     pong.map_err(|error| format!("HTTP2 ping failed: {error}"))?;
     Ok(passing("HTTP2 ping was successful"))
 }

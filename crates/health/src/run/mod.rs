@@ -6,14 +6,14 @@
 //!
 //! Messages follow Consul's wording where operators match on it.
 
+mod address_filter;
 mod alias;
 mod dial;
 mod docker;
 mod grpc;
-mod guard;
 mod http;
 mod http2;
-mod program;
+mod script;
 mod tcp;
 mod tls;
 mod udp;
@@ -25,19 +25,19 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_client::address::Target;
-use herald_client::exchange::Stream;
-use herald_types::excerpt::text;
+use herald_client::exchange::IoStream;
+use herald_types::excerpt::truncate_lossy;
 use herald_types::{Network, Status};
 
-use super::{Http, Mechanism, Report, Schedule};
+use super::{CheckKind, CheckResult, HttpCheck, Schedule};
 
-pub use self::alias::{AliasTarget, FollowedCheck, Probe};
+pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck};
 use self::dial::Dialer;
-pub use self::tls::Roots;
-use self::tls::{Protocol, Security, Tls};
+pub use self::tls::TrustRoots;
+use self::tls::{Alpn, CheckTls, TlsOptions};
 
 /// Maximum size of a failure message.
-const FAILURE_OCTETS_MAX: usize = 4_096;
+const MAX_FAILURE_BYTES: usize = 4_096;
 
 /// Host-specific settings of the runners.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -46,16 +46,16 @@ pub struct RunnerConfig {
     #[default("/var/run/docker.sock")]
     pub docker_socket: PathBuf,
     /// The trusted certificate authorities. Default: those of the system.
-    #[default(Roots::System)]
-    pub roots: Roots,
+    #[default(TrustRoots::System)]
+    pub roots: TrustRoots,
 }
 
 /// Executes check runs, and holds what they share: trusted certificates and the limit on name
 /// lookups.
 #[derive(Debug)]
-pub struct Runner {
+pub struct CheckRunner {
     dialer: Dialer,
-    tls: Tls,
+    tls: CheckTls,
     docker_socket: PathBuf,
 }
 
@@ -63,16 +63,16 @@ pub struct Runner {
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     at: Instant,
-    limit: Duration,
+    timeout: Duration,
 }
 
 impl Deadline {
-    fn after(limit: Duration) -> Self {
+    fn after(timeout: Duration) -> Self {
         // Cap the timeout at a day, so that the addition cannot overflow.
         let longest = Duration::from_secs(86_400);
         Self {
-            at: clock::now() + limit.min(longest),
-            limit,
+            at: clock::now() + timeout.min(longest),
+            timeout,
         }
     }
 
@@ -82,77 +82,84 @@ impl Deadline {
     }
 
     /// Awaits `work`. If the deadline passes first, fails with the message from `on_timeout`.
-    async fn or_late<T>(
+    async fn within_or_else<T>(
         self,
         work: impl Future<Output = Result<T, String>>,
-        late: impl FnOnce(Duration) -> String,
+        on_timeout: impl FnOnce(Duration) -> String,
     ) -> Result<T, String> {
-        let limit = self.limit;
-        self.within(work).await.unwrap_or_else(|| Err(late(limit)))
+        let timeout = self.timeout;
+        self.within(work)
+            .await
+            .unwrap_or_else(|| Err(on_timeout(timeout)))
     }
 }
 
 /// The shared resources and the limits of one run.
 #[derive(Clone, Copy)]
-struct Run<'a> {
-    runner: &'a Runner,
+struct RunContext<'a> {
+    runner: &'a CheckRunner,
     deadline: Deadline,
     /// Maximum bytes of the peer's output that are retained.
-    octets_max: usize,
+    max_output_bytes: usize,
 }
 
 /// The result of a run, or the failure message that makes the check critical.
-type Outcome = Result<Report, String>;
+type RunResult = Result<CheckResult, String>;
 
-impl Run<'_> {
+impl RunContext<'_> {
     /// Connects to `target`, over TLS if `security` is given. `on_timeout` builds the error for a
     /// handshake timeout.
     async fn connect(
         self,
         target: &Target,
-        security: Option<Security<'_>>,
-        late: impl FnOnce(Duration) -> String,
-    ) -> Result<Box<dyn Stream>, String> {
+        security: Option<TlsOptions<'_>>,
+        on_timeout: impl FnOnce(Duration) -> String,
+    ) -> Result<Box<dyn IoStream>, String> {
         let stream = self.runner.dialer.connect(target, self.deadline).await?;
         let Some(security) = security else {
             return Ok(Box::new(stream));
         };
-        let secured = self.runner.tls.secure(stream, &target.host, security);
-        Ok(Box::new(self.deadline.or_late(secured, late).await?))
+        let secured = self.runner.tls.handshake(stream, &target.host, security);
+        Ok(Box::new(
+            self.deadline.within_or_else(secured, on_timeout).await?,
+        ))
     }
 
     /// Awaits the peer's response until the deadline.
-    async fn answer<T>(self, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        let late = |limit| format!("no answer within {limit:?}");
-        self.deadline.or_late(work, late).await
+    async fn await_response<T>(
+        self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let on_timeout = |timeout| format!("no answer within {timeout:?}");
+        self.deadline.within_or_else(work, on_timeout).await
     }
 }
 
-impl Runner {
+impl CheckRunner {
     /// Creates a runner.
     pub fn new(config: RunnerConfig) -> Self {
         Self {
             dialer: Dialer::new(),
-            tls: Tls::new(config.roots),
+            tls: CheckTls::new(config.roots),
             docker_socket: config.docker_socket,
         }
     }
 
     /// Sets the networks that checks may reach even if they are link-local or host cloud metadata
     /// services, which are otherwise blocked.
-    pub fn allow(&self, networks: Vec<Network>) {
-        self.dialer.guard.allow(networks);
+    pub fn set_allowed_networks(&self, networks: Vec<Network>) {
+        self.dialer.filter.set_allowed(networks);
     }
 
     /// Sends the request `http` as a check would, for callers other than checks.
     ///
     /// # Errors
     /// No response within `timeout`, or a status other than 2xx.
-    pub async fn request(&self, http: &Http, limit: Duration) -> Result<Box<str>, Box<str>> {
-        let run = Run {
+    pub async fn request(&self, http: &HttpCheck, timeout: Duration) -> Result<Box<str>, Box<str>> {
+        let run = RunContext {
             runner: self,
-            deadline: Deadline::after(limit),
-            octets_max: FAILURE_OCTETS_MAX,
+            deadline: Deadline::after(timeout),
+            max_output_bytes: MAX_FAILURE_BYTES,
         };
         let report = http::run(run, http).await?;
         match report.status {
@@ -167,74 +174,74 @@ impl Runner {
     /// TTL and maintenance checks never run; passing one here yields a critical result.
     pub async fn run(
         &self,
-        mechanism: &Mechanism,
-        octets_max: usize,
-        probe: &impl Probe,
-    ) -> Report {
-        let run = |schedule: &Schedule| Run {
+        kind: &CheckKind,
+        max_output_bytes: usize,
+        resolver: &impl AliasResolver,
+    ) -> CheckResult {
+        let run = |schedule: &Schedule| RunContext {
             runner: self,
             deadline: Deadline::after(schedule.timeout),
-            octets_max,
+            max_output_bytes,
         };
-        let outcome = match mechanism {
-            Mechanism::Http(schedule, check) => http::run(run(schedule), check).await,
-            Mechanism::Tcp {
+        let outcome = match kind {
+            CheckKind::Http(schedule, check) => http::run(run(schedule), check).await,
+            CheckKind::Tcp {
                 schedule,
                 target,
                 tls,
                 tls_skip_verify,
                 tls_server_name,
             } => {
-                let security = Security::new(*tls_skip_verify, tls_server_name, Protocol::Any);
+                let security = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
                 tcp::run(run(schedule), target, tls.then_some(security)).await
             }
-            Mechanism::Udp(schedule, target) => udp::run(run(schedule), target).await,
-            Mechanism::Grpc {
+            CheckKind::Udp(schedule, target) => udp::run(run(schedule), target).await,
+            CheckKind::Grpc {
                 schedule,
                 target,
                 tls,
                 tls_skip_verify,
                 tls_server_name,
             } => {
-                let security = Security::new(*tls_skip_verify, tls_server_name, Protocol::Http2);
+                let security = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
                 grpc::run(run(schedule), target, tls.then_some(security)).await
             }
-            Mechanism::H2Ping {
+            CheckKind::H2Ping {
                 schedule,
                 target,
                 tls,
                 tls_skip_verify,
             } => {
-                let security = Security::new(*tls_skip_verify, "", Protocol::Http2);
+                let security = TlsOptions::new(*tls_skip_verify, "", Alpn::Http2);
                 http2::ping(run(schedule), target, tls.then_some(security)).await
             }
-            Mechanism::Script(schedule, args) => program::run(run(schedule), args).await,
-            Mechanism::OsService(schedule, name) => program::os_service(run(schedule), name).await,
-            Mechanism::Docker {
+            CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,
+            CheckKind::OsService(schedule, name) => script::os_service(run(schedule), name).await,
+            CheckKind::Docker {
                 schedule,
                 container,
                 args,
                 ..
             } => docker::run(run(schedule), container, args).await,
-            Mechanism::Alias { node, service } => {
-                alias::run(probe, node, service, octets_max).await
+            CheckKind::Alias { node, service } => {
+                alias::run(resolver, node, service, max_output_bytes).await
             }
-            Mechanism::Ttl(_) | Mechanism::Maintenance => Err("this check does not run".to_owned()),
+            CheckKind::Ttl(_) | CheckKind::Maintenance => Err("this check does not run".to_owned()),
         };
         // A failure message may quote the peer, so truncate it.
         outcome.unwrap_or_else(|failure| {
-            let output = text(failure.as_bytes(), FAILURE_OCTETS_MAX);
+            let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
             report(Status::Critical, output)
         })
     }
 }
 
-fn passing(output: impl Into<Box<str>>) -> Report {
+fn passing(output: impl Into<Box<str>>) -> CheckResult {
     report(Status::Passing, output)
 }
 
-fn report(status: Status, output: impl Into<Box<str>>) -> Report {
-    Report {
+fn report(status: Status, output: impl Into<Box<str>>) -> CheckResult {
+    CheckResult {
         status,
         output: output.into(),
     }

@@ -1,12 +1,16 @@
 //! TCP checks: pass if a connection, and optionally a TLS handshake, succeeds.
 
 use super::dial::parse_target;
-use super::tls::Security;
-use super::{Outcome, Run, passing};
+use super::tls::TlsOptions;
+use super::{RunContext, RunResult, passing};
 
-pub(super) async fn run(run: Run<'_>, target: &str, security: Option<Security<'_>>) -> Outcome {
+pub(super) async fn run(
+    run: RunContext<'_>,
+    target: &str,
+    security: Option<TlsOptions<'_>>,
+) -> RunResult {
     let parsed = parse_target(target)?;
-    let late = |limit| format!("tls: no handshake with {parsed} within {limit:?}");
-    run.connect(&parsed, security, late).await?;
+    let on_timeout = |limit| format!("tls: no handshake with {parsed} within {limit:?}");
+    run.connect(&parsed, security, on_timeout).await?;
     Ok(passing(format!("TCP connect {target}: Success")))
 }

@@ -13,7 +13,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::Command;
 use tokio::runtime::Handle;
 
-use super::group::Group;
+use super::group::ProcessGroup;
 
 /// Discards all further output of `pipe`. Starts nothing if no writer is left, which is the usual case.
 pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
@@ -21,7 +21,7 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
         return Ok(());
     }
     let mut pipe = File::from(pipe.into_blocking_fd()?);
-    let mut cat = Command::from(Group::command(&["cat".to_owned()])?);
+    let mut cat = Command::from(ProcessGroup::command(&["cat".to_owned()])?);
     cat.stdin(pipe.try_clone()?)
         .stdout(Stdio::null())
         .stderr(Stdio::null());

@@ -21,30 +21,30 @@ use nix::unistd::getpgrp;
 use rustix::process::{WaitOptions, wait};
 use tokio::time::{sleep, timeout};
 
-use super::group::Group;
+use super::group::ProcessGroup;
 use super::signals::{Signals, has_job_control, is_fatal, suspend};
 use super::terminal::{self, TerminalLoan};
 
 /// Time from SIGTERM to SIGKILL.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval for polling whether a terminated group has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval for polling whether a process other than the group leader is waiting for the terminal.
-const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
+const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The standard input of the child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum StdinMode {
     Null,
     Inherited,
-    /// A pipe: see [`Foreground::take_stdin`].
+    /// A pipe: see [`ForegroundProcess::take_stdin`].
     Piped,
 }
 
 /// How a command handles signals while its child runs.
 #[derive(Clone, Copy, Debug)]
 pub struct SignalPolicy {
-    /// Selects the signals that interrupt [`Foreground::wait`]. The others are forwarded to the
+    /// Selects the signals that interrupt [`ForegroundProcess::wait`]. The others are forwarded to the
     /// child.
     pub interrupts: fn(Signal) -> bool,
     /// Whether job control may suspend the command along with its child.
@@ -53,10 +53,10 @@ pub struct SignalPolicy {
 
 /// The result of waiting for the child.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum WaitOutcome {
     /// The child exited.
-    Ended(ExitStatus),
-    /// The command must exit. The caller must [`Foreground::terminate`] the child.
+    Exited(ExitStatus),
+    /// The command must exit. The caller must [`ForegroundProcess::terminate`] the child.
     Interrupted,
     /// The child needs the terminal, which another job has. The caller must terminate it.
     NeedsTerminal,
@@ -72,8 +72,8 @@ pub struct Termination {
 
 /// A running foreground process.
 #[derive(Debug)]
-pub struct Foreground {
-    group: Group,
+pub struct ForegroundProcess {
+    group: ProcessGroup,
     policy: SignalPolicy,
     stdin: Option<ChildStdin>,
     loan: Option<TerminalLoan>,
@@ -81,44 +81,44 @@ pub struct Foreground {
     status: Option<ExitStatus>,
     /// Whether this process has sent the group a potentially fatal signal.
     was_signalled: bool,
-    sentinel: Option<ChildStdin>,
+    watchdog: Option<ChildStdin>,
 }
 
-impl Foreground {
+impl ForegroundProcess {
     /// Spawns `args` with `variables` added to the environment. Call [`Signals::listen`] first, or
     /// the exit of a short-lived child is missed.
     ///
     /// # Errors
     /// The process cannot be spawned.
-    pub fn start(
+    pub fn spawn(
         args: &[String],
         variables: &[(&str, &str)],
-        input: Input,
+        input: StdinMode,
         policy: SignalPolicy,
     ) -> io::Result<Self> {
-        let mut command = Group::command(args)?;
+        let mut command = ProcessGroup::command(args)?;
         command.envs(variables.iter().copied()).stdin(match input {
-            Input::Null => Stdio::null(),
-            Input::Inherited => Stdio::inherit(),
-            Input::Piped => Stdio::piped(),
+            StdinMode::Null => Stdio::null(),
+            StdinMode::Inherited => Stdio::inherit(),
+            StdinMode::Piped => Stdio::piped(),
         });
         let child = Signals::spawn(&mut command)?;
         let mut program = Self {
-            group: Group::led_by(child.id()),
+            group: ProcessGroup::led_by(child.id()),
             policy,
             stdin: child.stdin,
             loan: None,
             status: None,
             was_signalled: false,
-            sentinel: None,
+            watchdog: None,
         };
-        if input == Input::Inherited && io::stdin().is_terminal() {
+        if input == StdinMode::Inherited && io::stdin().is_terminal() {
             program.lend_terminal();
         }
         // The kernel kills all processes of a container when PID 1 exits. An image without a shell
         // has to do without the watchdog.
         if std::process::id() != 1 {
-            program.sentinel = sentinel(program.group).ok().flatten();
+            program.watchdog = spawn_watchdog(program.group).ok().flatten();
         }
         Ok(program)
     }
@@ -128,36 +128,36 @@ impl Foreground {
         self.group.0.as_raw()
     }
 
-    /// Takes the pipe of [`Input::Piped`].
+    /// Takes the pipe of [`StdinMode::Piped`].
     pub fn take_stdin(&mut self) -> Option<ChildStdin> {
         self.stdin.take()
     }
 
     /// Waits for the child to exit, forwarding signals and lending the terminal meanwhile. Cancel
     /// safe.
-    pub async fn wait(&mut self, signals: &mut Signals) -> Outcome {
+    pub async fn wait(&mut self, signals: &mut Signals) -> WaitOutcome {
         loop {
             let stop = self.reap();
             if let Some(status) = self.status {
                 return self.finish(status).await;
             }
             if stop.is_some_and(|signal| !self.resume(signal)) {
-                return Outcome::NeedsTerminal;
+                return WaitOutcome::NeedsTerminal;
             }
             // The terminal stops the whole group, but a leader such as `timeout` ignores that.
             let may_need_terminal = self.loan.is_none() && terminal::open().is_some();
             let signal = tokio::select! {
                 biased;
                 signal = signals.next() => signal,
-                () = sleep(TERMINAL_INTERVAL), if may_need_terminal => {
+                () = sleep(TERMINAL_POLL_INTERVAL), if may_need_terminal => {
                     if self.group.waits_for_terminal() && !self.resume(SIGTTIN) {
-                        return Outcome::NeedsTerminal;
+                        return WaitOutcome::NeedsTerminal;
                     }
                     continue;
                 }
             };
             match signal {
-                signal if (self.policy.interrupts)(signal) => return Outcome::Interrupted,
+                signal if (self.policy.interrupts)(signal) => return WaitOutcome::Interrupted,
                 SIGTSTP if self.may_suspend() => {
                     self.group.signal(SIGTSTP);
                     self.loan = None;
@@ -180,7 +180,7 @@ impl Foreground {
         self.group.signal(SIGTERM);
         // A stopped process acts on no signal but SIGKILL.
         self.group.signal(SIGCONT);
-        let group_end = async {
+        let group_exit = async {
             self.reap();
             // A shell exits immediately, while its children may still be cleaning up.
             while self.group.exists() {
@@ -188,7 +188,7 @@ impl Foreground {
                 self.reap();
             }
         };
-        let was_killed = timeout(GRACE, group_end).await.is_err();
+        let was_killed = timeout(GRACE_PERIOD, group_exit).await.is_err();
         if was_killed {
             self.group.signal(SIGKILL);
         }
@@ -203,28 +203,28 @@ impl Foreground {
     }
 
     /// Cleans up after the group leader has exited.
-    async fn finish(&mut self, status: ExitStatus) -> Outcome {
+    async fn finish(&mut self, status: ExitStatus) -> WaitOutcome {
         let signal = status
             .signal()
             .and_then(|number| Signal::try_from(number).ok());
-        let is_typed = |signal: &Signal| {
+        let is_from_keyboard = |signal: &Signal| {
             matches!(signal, SIGINT | SIGQUIT) && self.loan.is_some() && !self.was_signalled
         };
-        let typed = signal.filter(is_typed);
+        let keyboard_signal = signal.filter(is_from_keyboard);
         // A signal may have killed a shell but not its children. After a normal exit, daemons are
         // left running.
         if self.was_signalled || status.signal().is_some() {
             self.terminate().await;
         }
         self.loan = None;
-        if let Some(signal) = typed {
+        if let Some(signal) = keyboard_signal {
             // Without the loan, ^C would have reached this group, and with it a script that runs the command.
-            Group(getpgrp()).signal(signal);
+            ProcessGroup(getpgrp()).signal(signal);
             if (self.policy.interrupts)(signal) {
-                return Outcome::Interrupted;
+                return WaitOutcome::Interrupted;
             }
         }
-        Outcome::Ended(status)
+        WaitOutcome::Exited(status)
     }
 
     /// Reaps all exited children, including adopted orphans. Returns the signal that stopped the
@@ -250,14 +250,14 @@ impl Foreground {
         if signal == SIGSTOP {
             return true;
         }
-        let lacks_terminal = signal != SIGTSTP && !self.lend_terminal();
-        let is_typed = signal == SIGTSTP && self.loan.is_some();
-        if (lacks_terminal || is_typed) && self.may_suspend() {
+        let needs_terminal = signal != SIGTSTP && !self.lend_terminal();
+        let is_from_keyboard = signal == SIGTSTP && self.loan.is_some();
+        if (needs_terminal || is_from_keyboard) && self.may_suspend() {
             // The shell's job is this process's group. Stop it, so that the shell reports the stop
             // and `fg` resumes it.
             self.loan = None;
-            Group(getpgrp()).signal(SIGSTOP);
-        } else if lacks_terminal {
+            ProcessGroup(getpgrp()).signal(SIGSTOP);
+        } else if needs_terminal {
             return false;
         }
         self.group.signal(SIGCONT);
@@ -269,7 +269,7 @@ impl Foreground {
         if !self.loan.as_ref().is_some_and(TerminalLoan::is_current) {
             // Drop the old loan first, or its drop would undo the new one.
             self.loan = None;
-            self.loan = TerminalLoan::begin(self.group);
+            self.loan = TerminalLoan::lend_to(self.group);
         }
         self.loan.is_some()
     }
@@ -279,23 +279,23 @@ impl Foreground {
     }
 }
 
-impl Drop for Foreground {
+impl Drop for ForegroundProcess {
     fn drop(&mut self) {
         if self.status.is_none() {
             self.group.signal(SIGKILL);
         }
-        if let Some(sentinel) = &mut self.sentinel {
+        if let Some(watchdog) = &mut self.watchdog {
             // This fails only if the watchdog has already exited.
-            drop(sentinel.write_all(b"\n"));
+            drop(watchdog.write_all(b"\n"));
         }
     }
 }
 
 /// Spawns a shell that kills `group` if the returned pipe closes without a line, as when this
 /// process gets SIGKILL.
-fn sentinel(group: Group) -> io::Result<Option<ChildStdin>> {
+fn spawn_watchdog(group: ProcessGroup) -> io::Result<Option<ChildStdin>> {
     let script = format!("read -r line || kill -s KILL -- -{}", group.0);
-    let mut command = Group::command(&["/bin/sh".to_owned(), "-c".to_owned(), script])?;
+    let mut command = ProcessGroup::command(&["/bin/sh".to_owned(), "-c".to_owned(), script])?;
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

@@ -10,9 +10,9 @@ use nix::unistd::Pid;
 
 /// A process group, identified by the process ID of its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Group(pub(super) Pid);
+pub(super) struct ProcessGroup(pub(super) Pid);
 
-impl Group {
+impl ProcessGroup {
     /// Builds a command that runs `args` as the leader of a new group.
     pub(super) fn command(args: &[String]) -> io::Result<Command> {
         let (name, rest) = args

@@ -1,8 +1,8 @@
 //! Runs child processes. Each leads a process `group`, so that it can be killed with all its
 //! descendants.
 //!
-//! A [`Foreground`] process runs on behalf of a command, and receives its `signals` and its
-//! `terminal`. A [`Program`] runs in the background of an agent, for a check, a watch or
+//! A [`ForegroundProcess`] process runs on behalf of a command, and receives its `signals` and its
+//! `terminal`. A [`Subprocess`] runs in the background of an agent, for a check, a watch or
 //! `herald exec`. Its stdout and stderr share one pipe, which preserves their order. Daemons that
 //! it leaves behind may hold the pipe open: nothing waits for them, and `drain` discards their
 //! output.
@@ -27,25 +27,25 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
-use herald_base::log::optional;
-use herald_client::exchange::{drive, reason};
+use herald_base::log::warn_if_unsupported;
+use herald_client::exchange::{drive, format_io_error};
 
-pub use foreground::{Foreground, Input, Outcome, SignalPolicy};
-use group::Group;
+pub use foreground::{ForegroundProcess, SignalPolicy, StdinMode, WaitOutcome};
+use group::ProcessGroup;
 pub use signals::{Signals, is_fatal};
-pub(crate) use tail::Tail;
+pub(crate) use tail::TailBuffer;
 
 /// Size of one read.
-const READ_OCTETS: usize = 8 * 1024;
+const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Maximum reads after the process has exited: a full pipe, with some to spare.
-const LAST_READS_MAX: usize = 128;
+const MAX_READS_AFTER_EXIT: usize = 128;
 
 /// The final output of a process that tried to use the terminal.
 const NO_TERMINAL: &str = "killed: a program that the agent runs cannot use the terminal\n";
 
 /// Environment variables that child processes do not inherit: the agent's tokens and its systemd
 /// variables.
-const WITHHELD: [&str; 10] = [
+const WITHHELD_ENV_VARS: [&str; 10] = [
     "CONSUL_HTTP_AUTH",
     "CONSUL_HTTP_TOKEN",
     "CONSUL_HTTP_TOKEN_FILE",
@@ -60,75 +60,75 @@ const WITHHELD: [&str; 10] = [
 
 /// A running background process.
 #[derive(Debug)]
-pub struct Program {
+pub struct Subprocess {
     child: Child,
     /// `None` only during the drop.
     pipe: Option<Receiver>,
     /// SIGCHLD, if the agent has a terminal that could stop the process.
-    child_changes: Option<unix::Signal>,
+    sigchld: Option<unix::Signal>,
     /// Whether anything still holds the pipe open for writing.
     is_open: bool,
-    last_reads: usize,
+    reads_after_exit: usize,
 }
 
 /// The next event from a process.
 #[derive(Debug)]
-pub enum Step {
+pub enum ProcessEvent {
     /// The process wrote these bytes.
     Output(Vec<u8>),
     /// The process exited. All its output has been returned.
-    End(ExitStatus),
+    Exited(ExitStatus),
 }
 
 /// Returns the arguments that run `script` in the user's shell.
-pub fn shell(script: &str) -> Vec<String> {
+pub fn shell_command(script: &str) -> Vec<String> {
     let shell = std::env::var("SHELL").ok().filter(|it| !it.is_empty());
     let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
     vec![shell, "-c".to_owned(), script.to_owned()]
 }
 
-impl Program {
+impl Subprocess {
     /// Spawns the command `args`, with `variables` added to its environment.
     ///
     /// # Errors
     /// The reason, in Go's wording, which operators match on.
-    pub fn start(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
+    pub fn spawn(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
         let [name, ..] = args else {
             return Err("no program is given".to_owned());
         };
-        let failed = |error: io::Error| {
+        let to_error = |error: io::Error| {
             let missing = error.kind() == io::ErrorKind::NotFound && !name.contains('/');
             if missing {
                 format!("exec: {name:?}: executable file not found in $PATH")
             } else {
-                let reason = reason(&error);
+                let reason = format_io_error(&error);
                 let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
                 format!("fork/exec {name}: {reason}")
             }
         };
-        let (read, write) = io::pipe().map_err(failed)?;
-        let pipe = Receiver::from_owned_fd(read.into()).map_err(failed)?;
-        let child_changes = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
-        let mut command = Command::from(Group::command(args).map_err(failed)?);
-        for variable in WITHHELD {
+        let (read, write) = io::pipe().map_err(to_error)?;
+        let pipe = Receiver::from_owned_fd(read.into()).map_err(to_error)?;
+        let sigchld = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
+        let mut command = Command::from(ProcessGroup::command(args).map_err(to_error)?);
+        for variable in WITHHELD_ENV_VARS {
             command.env_remove(variable);
         }
         let child = command
             .envs(variables.iter().copied())
             .stdin(Stdio::piped())
-            .stderr(write.try_clone().map_err(failed)?)
+            .stderr(write.try_clone().map_err(to_error)?)
             .stdout(write)
             .kill_on_drop(true)
             .spawn()
-            .map_err(failed)?;
+            .map_err(to_error)?;
         // The command holds this process's copies of the pipe's write end.
         drop(command);
         Ok(Self {
             child,
             pipe: Some(pipe),
-            child_changes,
+            sigchld,
             is_open: true,
-            last_reads: 0,
+            reads_after_exit: 0,
         })
     }
 
@@ -137,10 +137,10 @@ impl Program {
     ///
     /// # Errors
     /// Waiting for the process failed.
-    pub async fn finish(
+    pub async fn wait_with_output(
         mut self,
         input: &[u8],
-        octets_max: usize,
+        max_bytes: usize,
     ) -> Result<(ExitStatus, String), String> {
         let stdin = self.child.stdin.take();
         let feed = async {
@@ -150,11 +150,11 @@ impl Program {
             }
         };
         let end = async {
-            let mut tail = Tail::new(octets_max);
+            let mut tail = TailBuffer::new(max_bytes);
             loop {
-                match self.step().await? {
-                    Step::Output(octets) => tail.push(&octets),
-                    Step::End(status) => return Ok((status, tail.into_text())),
+                match self.next_event().await? {
+                    ProcessEvent::Output(bytes) => tail.push(&bytes),
+                    ProcessEvent::Exited(status) => return Ok((status, tail.into_string())),
                 }
             }
         };
@@ -165,24 +165,24 @@ impl Program {
     ///
     /// # Errors
     /// Waiting for the process failed.
-    pub async fn step(&mut self) -> Result<Step, String> {
-        let mut buffer = vec![0; READ_OCTETS];
+    pub async fn next_event(&mut self) -> Result<ProcessEvent, String> {
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         let pipe = self.pipe.as_mut().expect("only the drop takes the pipe");
         let count = loop {
-            let child_change = async { self.child_changes.as_mut()?.recv().await };
+            let child_change = async { self.sigchld.as_mut()?.recv().await };
             tokio::select! {
                 biased;
-                ended = self.child.wait() => {
-                    let status = ended.map_err(|it| format!("cannot wait for the program: {it}"))?;
-                    self.last_reads += 1;
+                exited = self.child.wait() => {
+                    let status = exited.map_err(|it| format!("cannot wait for the program: {it}"))?;
+                    self.reads_after_exit += 1;
                     // Read directly: the runtime may not have seen yet that the pipe is readable.
                     match unistd::read(&*pipe, &mut buffer) {
-                        Ok(count @ 1..) if self.last_reads <= LAST_READS_MAX => break count,
-                        _ => return Ok(Step::End(status)),
+                        Ok(count @ 1..) if self.reads_after_exit <= MAX_READS_AFTER_EXIT => break count,
+                        _ => return Ok(ProcessEvent::Exited(status)),
                     }
                 }
                 Some(()) = child_change => if kill_if_stopped_by_terminal(&self.child) {
-                    return Ok(Step::Output(NO_TERMINAL.into()));
+                    return Ok(ProcessEvent::Output(NO_TERMINAL.into()));
                 },
                 read = pipe.read(&mut buffer), if self.is_open => match read {
                     Ok(0) | Err(_) => self.is_open = false,
@@ -191,18 +191,18 @@ impl Program {
             }
         };
         buffer.truncate(count);
-        Ok(Step::Output(buffer))
+        Ok(ProcessEvent::Output(buffer))
     }
 }
 
-impl Drop for Program {
+impl Drop for Subprocess {
     fn drop(&mut self) {
         // A child has an id only until it is reaped, so the number still belongs to its group.
         if let Some(id) = self.child.id() {
-            Group::led_by(id).signal(Signal::SIGKILL);
+            ProcessGroup::led_by(id).signal(Signal::SIGKILL);
         }
         if let Some(pipe) = self.pipe.take() {
-            optional(
+            warn_if_unsupported(
                 "reading the output of a program's daemon",
                 drain::discard(pipe),
             );
@@ -213,7 +213,7 @@ impl Drop for Program {
 /// Kills the group of a child that is stopped waiting for the terminal, as `sudo` and `ssh` do. It
 /// would wait forever.
 fn kill_if_stopped_by_terminal(child: &Child) -> bool {
-    let Some(group) = child.id().map(Group::led_by) else {
+    let Some(group) = child.id().map(ProcessGroup::led_by) else {
         return false;
     };
     let status = waitid(

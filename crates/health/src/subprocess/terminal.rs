@@ -8,7 +8,7 @@ use std::fs::File;
 use nix::sys::termios::{SetArg, Termios, tcgetattr, tcsetattr};
 use nix::unistd::{getpgrp, tcgetpgrp, tcsetpgrp};
 
-use super::group::Group;
+use super::group::ProcessGroup;
 
 /// Opens the controlling terminal of this process, if it has one.
 pub(super) fn open() -> Option<File> {
@@ -20,13 +20,13 @@ pub(super) fn open() -> Option<File> {
 #[derive(Debug)]
 pub(super) struct TerminalLoan {
     terminal: File,
-    borrower: Group,
+    borrower: ProcessGroup,
     modes: Termios,
 }
 
 impl TerminalLoan {
     /// Moves `borrower` to the foreground. Returns `None` unless this process is in the foreground.
-    pub(super) fn begin(borrower: Group) -> Option<Self> {
+    pub(super) fn lend_to(borrower: ProcessGroup) -> Option<Self> {
         let terminal = open().filter(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))?;
         let modes = tcgetattr(&terminal).ok()?;
         tcsetpgrp(&terminal, borrower.0).ok()?;
@@ -40,7 +40,7 @@ impl TerminalLoan {
     /// Returns whether the borrower is still in the foreground, or the foreground group is gone.
     /// Otherwise a shell has taken the terminal back.
     pub(super) fn is_current(&self) -> bool {
-        let foreground = tcgetpgrp(&self.terminal).map(Group);
+        let foreground = tcgetpgrp(&self.terminal).map(ProcessGroup);
         foreground.is_ok_and(|group| group == self.borrower || !group.exists())
     }
 

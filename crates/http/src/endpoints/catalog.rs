@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 
-use herald_api::Excerpt;
+use herald_api::CatalogSubset;
 use herald_api::methods::catalog::{
     ListDatacenters, ListNodes, ListServices, NodeServiceList, NodeServices, ServiceNodes,
 };
@@ -14,13 +14,13 @@ use herald_base::document::{Dialect, Fields};
 use herald_store::catalog::Deregistration;
 use herald_types::{Consistency, Failover, NodeName, RequestContext, SERF_HEALTH, Status};
 
-use super::agent::refusals::Caller;
-use crate::Shared;
+use super::agent::rejection_log::Caller;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{ApiBody, ApiJson, Octets};
+use crate::extract::{ApiBody, ApiJson, RawBody};
 use crate::json::{self, Json};
-use crate::read::{Get, look_up};
+use crate::read::{Get, lookup_local};
 use crate::routes::Routes;
 
 /// Response header that names the node whose agent owns the removed entry and will restore it.
@@ -33,13 +33,13 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write("/v1/catalog/deregister", deregister)
         // `GET /v1/catalog/datacenters`: Lists the known datacenters.
         // Answer: list of string.
-        .read("/v1/catalog/datacenters", look_up::<ListDatacenters>)
+        .read("/v1/catalog/datacenters", lookup_local::<ListDatacenters>)
         .read("/v1/catalog/nodes", nodes)
         .read("/v1/catalog/services", services)
-        .read_below("/v1/catalog/service/", service)
-        .read_below("/v1/catalog/connect/", connect)
-        .read_below("/v1/catalog/node/", node)
-        .read_below("/v1/catalog/node-services/", node_services)
+        .read_prefix("/v1/catalog/service/", service)
+        .read_prefix("/v1/catalog/connect/", connect)
+        .read_prefix("/v1/catalog/node/", node)
+        .read_prefix("/v1/catalog/node-services/", node_services)
 }
 
 /// `PUT /v1/catalog/register`: Registers a node, a service and checks directly in the catalog.
@@ -53,26 +53,27 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: a field is invalid. 429: the catalog is full, or too many writes are queued. 500: there is
 /// no leader, or no quorum was reached in time; the write may still be committed.
 async fn register(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     caller: Caller,
     Context(context): Context,
-    body: Result<Octets, ApiError>,
+    body: Result<RawBody, ApiError>,
 ) -> Result<Json<bool>, ApiError> {
     let register = |body| put_entries(&app, context, body);
-    let registered = app
-        .refusals
-        .registration("registration of node", caller, body, register);
+    let registered =
+        app.rejection_log
+            .run_registration("registration of node", caller, body, register);
     registered.await
 }
 
 async fn put_entries(
-    app: &Shared,
+    app: &SharedApp,
     mut context: RequestContext,
     body: RegisterRequest<'static>,
 ) -> Result<Json<bool>, ApiError> {
     let (datacenter, registration) = body.validate()?;
     if let Some(service) = &registration.service {
-        Failover::of(&service.meta).map_err(|error| ApiError::bad_request(error.to_string()))?;
+        Failover::from_meta(&service.meta)
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
     }
     context.datacenter = datacenter;
     app.api
@@ -93,16 +94,16 @@ async fn put_entries(
 /// # Errors
 /// 400: a field is invalid. 500: there is no leader, or no quorum was reached in time.
 async fn deregister(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(mut context): Context,
     ApiJson(body): ApiJson<DeregisterRequest<'static>>,
 ) -> Result<Response, ApiError> {
     let (datacenter, deregistration) = body.validate()?;
     context.datacenter = datacenter;
     // Look up the owner first, while the entry still exists.
-    let owner = owner(&app, &context, &deregistration).await;
+    let owner = live_owner(&app, &context, &deregistration).await;
     app.api
-        .write(&context, Deregister::by(None, deregistration))
+        .write(&context, Deregister::with_owner(None, deregistration))
         .await?;
     let mut response = Json(true).into_response();
     if let Some(owner) = owner.and_then(|name| HeaderValue::from_str(name.as_str()).ok()) {
@@ -112,8 +113,8 @@ async fn deregister(
 }
 
 /// Returns the node that has the entry to be removed, if its agent is alive.
-async fn owner(
-    app: &Shared,
+async fn live_owner(
+    app: &SharedApp,
     context: &RequestContext,
     deregistration: &Deregistration,
 ) -> Option<NodeName> {
@@ -124,22 +125,26 @@ async fn owner(
         ..context.clone()
     };
     // If this read fails, the removal is still attempted and reports its own error.
-    let state = app.api.excerpt(&context, Excerpt::Node(name)).await.ok()?;
+    let state = app
+        .api
+        .fetch_catalog(&context, CatalogSubset::Node(name))
+        .await
+        .ok()?;
     let entry = state.catalog.node(name)?;
-    let there = match deregistration {
+    let exists = match deregistration {
         Deregistration::Node(_) => true,
         Deregistration::Service(_, id) => entry.instance(id).is_some(),
         Deregistration::Check(_, id) => entry.check(id).is_some(),
     };
     let alive = entry.check(&SERF_HEALTH.parse().ok()?)?.check.status == Status::Passing;
-    (there && alive).then(|| entry.node.name.clone())
+    (exists && alive).then(|| entry.node.name.clone())
 }
 
 /// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists all nodes.
 ///
 /// Answer: list of `Node`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
-    get.answer::<ListNodes>(&get.datacenter()?).await
+    get.serve::<ListNodes>(&get.datacenter_request()?).await
 }
 
 /// `GET /v1/catalog/services?filter&node-meta&cached`: Lists all service names with their tags.
@@ -147,7 +152,7 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 /// Answer: map of list of string.
 async fn services(get: Get) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
-    get.answer_with::<ListServices>(&get.datacenter()?, |mut rows| {
+    get.serve_with::<ListServices>(&get.datacenter_request()?, |mut rows| {
         json::to_vec(&rows.next().unwrap_or_default())
     })
     .await
@@ -159,14 +164,14 @@ async fn services(get: Get) -> Result<Response, ApiError> {
 /// Answer: list of `ServiceNode`.
 async fn service(get: Get) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
-    get.answer::<ServiceNodes>(&get.service()?).await
+    get.serve::<ServiceNodes>(&get.service_request()?).await
 }
 
 /// `GET /v1/catalog/connect/:service`: Returns an empty list, because herald has no service mesh.
 ///
 /// Answer: list of `ServiceNode`.
 async fn connect(get: Get) -> Result<Response, ApiError> {
-    get.answer_with::<ServiceNodes>(&get.service()?, |_| Ok(json::NO_ROWS.into()))
+    get.serve_with::<ServiceNodes>(&get.service_request()?, |_| Ok(json::EMPTY_LIST.into()))
         .await
 }
 
@@ -176,7 +181,7 @@ async fn connect(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: optional `NodeServices`.
 async fn node(get: Get) -> Result<Response, ApiError> {
-    get.answer::<NodeServices>(&get.node()?).await
+    get.serve::<NodeServices>(&get.node_request()?).await
 }
 
 /// `GET /v1/catalog/node-services/:node?filter`: Returns a node with a list of its services.
@@ -185,7 +190,7 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: `NodeServiceList`.
 async fn node_services(get: Get) -> Result<Response, ApiError> {
-    let answer = get.answer_with::<NodeServiceList>(&get.node()?, |mut rows| {
+    let answer = get.serve_with::<NodeServiceList>(&get.node_request()?, |mut rows| {
         let mut list = rows.next().unwrap_or_default();
         if list.node.is_some() {
             list.services.get_or_insert_default();
@@ -217,7 +222,7 @@ mod tests {
 
     use super::*;
     use crate::arbitrary;
-    use crate::extract::{decode_body, decode_noting};
+    use crate::extract::{decode_body, decode_body_with_unknown};
     use herald_store::catalog::{Deregistration, Registration};
     use herald_types::{CheckType, Status, Weights};
 
@@ -253,17 +258,17 @@ mod tests {
         "HTTP",
     ];
 
-    fn registered(body: &str) -> Result<Registration, ApiError> {
+    fn parse_registration(body: &str) -> Result<Registration, ApiError> {
         let body = decode_body::<RegisterRequest<'_>>(body.as_bytes())?;
         Ok(body.validate().map(|(_, registration)| registration)?)
     }
 
     #[test]
-    fn what_is_left_out_has_its_default() {
+    fn omitted_fields_get_defaults() {
         let body = r#"{"node":"n","address":"10.0.0.1","datacenter":null,
             "service":{"service":"web","weights":{"passing":3}},
             "check":{"name":"c","serviceid":"web","definition":{"tcp":"x:1","interval":""}}}"#;
-        let registration = registered(body).unwrap();
+        let registration = parse_registration(body).unwrap();
         let service = registration.service.unwrap();
         assert_eq!(service.id.as_str(), "web");
         assert_eq!(
@@ -280,9 +285,9 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_field_is_noted_and_one_that_others_know_is_not() {
+    fn misspelt_field_is_reported_but_consul_field_is_not() {
         let skipped = |body: &str| {
-            let noted = decode_noting::<RegisterRequest<'_>>(body.as_bytes());
+            let noted = decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes());
             noted.unwrap().1
         };
         let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
@@ -297,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_goes_before_a_check() {
+    fn service_id_takes_precedence_over_check_id() {
         let body = r#"{"Node":"n","ServiceID":"s","CheckID":"c"}"#;
         let body = decode_body::<DeregisterRequest<'_>>(body.as_bytes()).unwrap();
         let (_, deregistration) = body.validate().unwrap();
@@ -306,14 +311,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_json_registers_or_is_refused(body in arbitrary::body(NAMES)) {
-            if let Err(error) = registered(&body) {
+        fn any_json_registration_is_accepted_or_gets_400(body in arbitrary::body(NAMES)) {
+            if let Err(error) = parse_registration(&body) {
                 prop_assert_eq!(error.status().as_u16(), 400);
             }
         }
 
         #[test]
-        fn any_json_deregisters_or_is_refused(body in arbitrary::body(NAMES)) {
+        fn any_json_deregistration_is_accepted_or_gets_400(body in arbitrary::body(NAMES)) {
             let decoded = decode_body::<DeregisterRequest<'_>>(body.as_bytes());
             if let Err(error) = decoded.and_then(|body| Ok(body.validate()?)) {
                 prop_assert_eq!(error.status().as_u16(), 400);

@@ -25,7 +25,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/internal/ui/services", services)
         .read("/v1/internal/ui/nodes", nodes)
-        .read_below("/v1/internal/ui/node/", node)
+        .read_prefix("/v1/internal/ui/node/", node)
         .read("/v1/internal/ui/catalog-overview", catalog_overview)
         .read("/v1/internal/ui/overview", overview)
         .read("/v1/internal/ui/overview/services", service_health)
@@ -41,10 +41,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// Answer: list of `ServiceSummary`.
 async fn services(get: Get) -> Result<Response, ApiError> {
     let request = ServiceDumpRequest {
-        options: get.datacenter()?.options,
+        options: get.datacenter_request()?.options,
         ..ServiceDumpRequest::default()
     };
-    let answer = get.answer_with::<ServiceDump>(&request, |it| json::list(ServiceSummary::all(it)));
+    let answer = get.serve_with::<ServiceDump>(&request, |it| json::list(ServiceSummary::all(it)));
     answer.await.map(without_consistency)
 }
 
@@ -52,7 +52,7 @@ async fn services(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `NodeInfo`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
-    let answer = get.answer::<NodeDump>(&get.datacenter()?).await;
+    let answer = get.serve::<NodeDump>(&get.datacenter_request()?).await;
     answer.map(without_consistency)
 }
 
@@ -63,7 +63,7 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 /// # Errors
 /// 404: there is no such node; the response still has an index.
 async fn node(get: Get) -> Result<Response, ApiError> {
-    let answer = get.read::<NodeInfo>(&get.node()?).await?;
+    let answer = get.read::<NodeInfo>(&get.node_request()?).await?;
     let encode = |mut rows: RowIter<'_, NodeInfo>| match rows.next() {
         Some(row) => json::to_vec(&row).map(json::body_response),
         None => Ok(StatusCode::NOT_FOUND.into_response()),
@@ -76,7 +76,8 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 /// Answer: `CatalogSummary`.
 async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
     let request = DatacenterRequest::default();
-    let answer = get.answer_with::<NodeDump>(&request, |it| json::to_vec(&CatalogSummary::of(it)));
+    let answer =
+        get.serve_with::<NodeDump>(&request, |it| json::to_vec(&CatalogSummary::from_nodes(it)));
     answer.await.map(without_consistency)
 }
 
@@ -91,18 +92,18 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
 async fn overview(get: Get) -> Result<Response, ApiError> {
     let (app, context) = (&get.app, &get.context);
     let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
-    let members = || app.control.members(app.api.is_foreign(context));
+    let members = || app.control.members(app.api.is_remote(context));
     let respond = |overview: &Overview<'_>, meta| {
-        Ok(get.marked(json::body_response(json::to_vec(overview)?), meta))
+        Ok(get.with_read_headers(json::body_response(json::to_vec(overview)?), meta))
     };
     if context.consistency == Consistency::Stale {
         // Before bootstrap there is no state, not even a stale one, and a read would wait for a
         // leader.
-        let peers = app.api.look_up::<Peers>(context).await;
-        if peers.map_err(ApiError::of_read)?.is_empty() {
+        let peers = app.api.lookup::<Peers>(context).await;
+        if peers.map_err(ApiError::from_read)?.is_empty() {
             return respond(
                 &Overview::before_bootstrap(datacenter, &members()),
-                ReadMeta::UNHEARD,
+                ReadMeta::NEVER_CONTACTED,
             );
         }
     }
@@ -111,13 +112,13 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
         .await?;
     // The row borrows from the state, which must not be held during calls to other servers.
     let meta = answer.meta;
-    let row = answer.encode(&app.turns, |mut rows| {
+    let row = answer.encode(&app.encode_limiter, |mut rows| {
         encode(&rows.next().unwrap_or_default())
     });
-    let row = row.await.map_err(ApiError::of_read)?;
+    let row = row.await.map_err(ApiError::from_read)?;
     let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
     app.api
-        .find_answering(context, &mut overview.failing_over)
+        .resolve_failover_targets(context, &mut overview.failing_over)
         .await;
     let members = members();
     let voters = app.api.voters(context, &members).await?;
@@ -136,7 +137,7 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `ServiceHealth`.
 async fn service_health(get: Get) -> Result<Response, ApiError> {
-    get.answer::<ListServices>(&DatacenterRequest::default())
+    get.serve::<ListServices>(&DatacenterRequest::default())
         .await
 }
 
@@ -145,14 +146,14 @@ async fn service_health(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `NodeHealth`.
 async fn node_health(get: Get) -> Result<Response, ApiError> {
-    get.answer::<ListNodes>(&DatacenterRequest::default()).await
+    get.serve::<ListNodes>(&DatacenterRequest::default()).await
 }
 
 /// `GET /v1/internal/ui/locks`: Lists locked keys with the sessions that hold them.
 ///
 /// Answer: list of `LockHolder`.
 async fn locks(get: Get) -> Result<Response, ApiError> {
-    get.answer::<ListLocks>(&DatacenterRequest::default()).await
+    get.serve::<ListLocks>(&DatacenterRequest::default()).await
 }
 
 /// `GET /v1/internal/ui/history`: Lists status, registration, membership and leadership changes,
@@ -181,5 +182,5 @@ async fn history(get: Get) -> Result<Response, ApiError> {
         limit: get.query.number("limit")?,
         ..HistoryRequest::default()
     };
-    get.answer::<ListChanges>(&request).await
+    get.serve::<ListChanges>(&request).await
 }

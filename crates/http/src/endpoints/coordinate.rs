@@ -6,17 +6,17 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use herald_api::methods::coordinate::{
-    CoordinateUpdate, DatacenterRecord, ListDatacenters, ListNodes, LocationError, OfNode, Update,
+    CoordinateUpdate, DatacenterRecord, GetNode, ListDatacenters, ListNodes, LocationError, Update,
 };
 use herald_base::document::{Dialect, Fields};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
 use crate::extract::{ApiBody, ApiJson, Token};
-use crate::json::{Json, NO_ROWS};
-use crate::query::{Query, cut};
-use crate::read::{Get, look_up};
+use crate::json::{EMPTY_LIST, Json};
+use crate::query::{Query, quote_truncated};
+use crate::read::{Get, lookup_local};
 use crate::reply;
 use crate::routes::Routes;
 
@@ -25,7 +25,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/coordinate/datacenters", datacenters)
         .read("/v1/coordinate/nodes", nodes)
-        .read_below("/v1/coordinate/node/", node)
+        .read_prefix("/v1/coordinate/node/", node)
         .write("/v1/coordinate/update", update)
 }
 
@@ -35,10 +35,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// Answer: list of `DatacenterRecord`.
 async fn datacenters(
-    app: State<Shared>,
+    app: State<SharedApp>,
     token: Token,
 ) -> Result<Json<Vec<DatacenterRecord>>, ApiError> {
-    look_up::<ListDatacenters>(app, token).await
+    lookup_local::<ListDatacenters>(app, token).await
 }
 
 /// `GET /v1/coordinate/nodes`: Lists the network coordinates of all nodes.
@@ -47,11 +47,11 @@ async fn datacenters(
 ///
 /// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
-    let response = if names_segment(&get.query)? {
-        get.answer_with::<ListNodes>(&get.datacenter()?, |_| Ok(NO_ROWS.into()))
+    let response = if has_segment(&get.query)? {
+        get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into()))
             .await?
     } else {
-        get.answer::<ListNodes>(&get.datacenter()?).await?
+        get.serve::<ListNodes>(&get.datacenter_request()?).await?
     };
     Ok(reply::without_consistency(response))
 }
@@ -65,10 +65,10 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 /// # Errors
 /// 404: the node has no known coordinate.
 async fn node(get: Get) -> Result<Response, ApiError> {
-    let (request, in_segment) = (get.node()?, names_segment(&get.query)?);
-    let response = get.answer::<OfNode>(&request).await?;
+    let (request, in_segment) = (get.node_request()?, has_segment(&get.query)?);
+    let response = get.serve::<GetNode>(&request).await?;
     // The rows are already encoded, so an empty list is recognised by its length.
-    if in_segment || response.body().size_hint().exact() == Some(NO_ROWS.len() as u64) {
+    if in_segment || response.body().size_hint().exact() == Some(EMPTY_LIST.len() as u64) {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
     Ok(reply::without_consistency(response))
@@ -79,12 +79,12 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 ///
 /// # Errors
 /// 400: the query has a filter, which these endpoints do not support.
-fn names_segment(query: &Query) -> Result<bool, ApiError> {
-    if let Some(filter) = query.get_filled("filter").map(cut) {
+fn has_segment(query: &Query) -> Result<bool, ApiError> {
+    if let Some(filter) = query.get_non_empty("filter").map(quote_truncated) {
         let text = format!("query parameter filter={filter} is not supported by this read");
         return Err(ApiError::bad_request(text));
     }
-    Ok(query.get_filled("segment").is_some())
+    Ok(query.get_non_empty("segment").is_some())
 }
 
 impl From<LocationError> for ApiError {
@@ -117,7 +117,7 @@ impl ApiBody for CoordinateUpdate<'_> {
 /// 400: a field is missing or invalid. 429: too many updates are queued. 500: the coordinate is
 /// incompatible with the others, or a client agent cannot reach a server.
 async fn update(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(mut context): Context,
     ApiJson(body): ApiJson<CoordinateUpdate<'static>>,
 ) -> Result<StatusCode, ApiError> {
@@ -131,10 +131,10 @@ async fn update(
 mod tests {
     use super::*;
     use crate::extract::decode_body;
-    use herald_store::coordinate::Location;
+    use herald_store::coordinate::NodeCoordinate;
     use herald_types::Coordinate;
 
-    fn checked(text: &str) -> Result<Location, (u16, String)> {
+    fn parse_update(text: &str) -> Result<NodeCoordinate, (u16, String)> {
         let refused = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
         let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(refused)?;
         let checked = body.validate().map_err(ApiError::from).map_err(refused)?;
@@ -142,8 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_be_integers_and_others_than_the_vector_may_be_missing() {
-        let location = checked(r#"{"node":"N1","Coord":{"Vec":[1,0.5,0,0,0,0,0,-2e-3]}}"#);
+    fn accepts_integers_and_requires_only_the_vector() {
+        let location = parse_update(r#"{"node":"N1","Coord":{"Vec":[1,0.5,0,0,0,0,0,-2e-3]}}"#);
         let location = location.unwrap();
         assert_eq!(location.node.as_str(), "N1");
         let vector = [1.0, 0.5, 0.0, 0.0, 0.0, 0.0, 0.0, -0.002];
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_coordinate_is_refused() {
+    fn invalid_coordinate_is_rejected() {
         for (text, status, part) in [
             ("{}", 400, "Must provide node"),
             (r#"{"Node":"a"}"#, 400, "Coord"),
@@ -180,7 +180,7 @@ mod tests {
                 "No path to datacenter",
             ),
         ] {
-            let (found, message) = checked(text).unwrap_err();
+            let (found, message) = parse_update(text).unwrap_err();
             assert_eq!(found, status, "{text}: {message}");
             assert!(message.contains(part), "{text}: {message}");
         }

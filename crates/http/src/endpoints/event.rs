@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
 use serde::Serialize;
 
+use herald_api::broadcast_error_message;
 use herald_api::methods::internal::EventFire;
-use herald_api::unsent;
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
 use herald_gossip::pool::PoolError;
@@ -18,25 +18,25 @@ use herald_types::Index;
 
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{Octets, Tail};
+use crate::extract::{PathTail, RawBody};
 use crate::json::Json;
 use crate::query::Query;
 use crate::routes::Routes;
-use crate::{Shared, reply};
+use crate::{SharedApp, reply};
 
 /// The index of an empty event list. Clients treat 0 as "no index" and would never block.
-const NO_EVENT: u64 = 1;
+const EMPTY_LIST_INDEX: u64 = 1;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        .write_below("/v1/event/fire/", fire)
+        .write_prefix("/v1/event/fire/", fire)
         .read("/v1/event/list", list)
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct EventShape<'a> {
+struct EventResponse<'a> {
     #[serde(rename = "ID")]
     id: String,
     name: &'a str,
@@ -49,7 +49,7 @@ struct EventShape<'a> {
     time: u64,
 }
 
-impl<'a> EventShape<'a> {
+impl<'a> EventResponse<'a> {
     fn new(event: &'a Event) -> Self {
         Self {
             id: event.id.to_string(),
@@ -79,23 +79,23 @@ impl<'a> EventShape<'a> {
 /// 400: the name is missing, a filter is invalid, or the event exceeds 512 bytes. 500: the agent is
 /// stopping; nothing was sent.
 async fn fire(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
-    Tail(name): Tail,
-    Octets(payload): Octets,
+    PathTail(name): PathTail,
+    RawBody(payload): RawBody,
 ) -> Result<Response, ApiError> {
     let filter = |name| query.get(name).unwrap_or_default();
     let [node, service, tag] = ["node", "service", "tag"].map(filter);
     let event = Event::new(&name, &payload, node, service, tag)?;
-    if app.api.is_foreign(&context) {
-        let payload = event.written();
+    if app.api.is_remote(&context) {
+        let payload = event.encode();
         app.api.write(&context, EventFire { name, payload }).await?;
     } else {
         let fired = event.fire(&app.membership()?.lan).await;
-        fired.map_err(|error| not_fired(&error))?;
+        fired.map_err(|error| fire_error(&error))?;
     }
-    Ok(Json(EventShape::new(&event)).into_response())
+    Ok(Json(EventResponse::new(&event)).into_response())
 }
 
 /// `GET /v1/event/list?index&wait`: Lists the most recent events that this agent has accepted,
@@ -110,23 +110,27 @@ async fn fire(
 /// # Errors
 /// 500: the agent is stopping.
 async fn list(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
 ) -> Result<Response, ApiError> {
-    let wanted = query.get_filled("name");
-    let deadline = clock::now() + app.api.wait(&context);
-    let waits = context.index.is_some_and(|index| index > Index::ZERO);
-    let _blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
+    let name_filter = query.get_non_empty("name");
+    let deadline = clock::now() + app.api.wait_time(&context);
+    let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+    let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
         let events = recent.borrow_and_update().clone();
-        let shown = events
+        let matching = events
             .iter()
-            .filter(|event| wanted.is_none_or(|name| event.name == name));
-        let shown: Vec<&Arc<Event>> = shown.collect();
-        let index = Index(shown.last().map_or(NO_EVENT, |event| event.index()));
+            .filter(|event| name_filter.is_none_or(|name| event.name == name));
+        let matching: Vec<&Arc<Event>> = matching.collect();
+        let index = Index(
+            matching
+                .last()
+                .map_or(EMPTY_LIST_INDEX, |event| event.index()),
+        );
         // The index is not monotonic, so only equality means that nothing is new.
         if context.index == Some(index) && !timed_out {
             let next = async {
@@ -137,18 +141,18 @@ async fn list(
             };
             tokio::select! {
                 () = app.stopping.cancelled() => {
-                    return Err(ApiError::internal("agent is stopping").retry().close());
+                    return Err(ApiError::internal("agent is stopping").with_retry_after().with_connection_close());
                 }
                 next = tokio::time::timeout_at(deadline, next) => timed_out = next.is_err(),
             }
             continue;
         }
-        let shown: Vec<_> = shown
+        let matching: Vec<_> = matching
             .into_iter()
-            .map(|event| EventShape::new(event))
+            .map(|event| EventResponse::new(event))
             .collect();
-        let mut response = Json(shown).into_response();
-        reply::mark_index(response.headers_mut(), index);
+        let mut response = Json(matching).into_response();
+        reply::set_index_header(response.headers_mut(), index);
         return Ok(response);
     }
 }
@@ -156,7 +160,7 @@ async fn list(
 impl From<EventError> for ApiError {
     fn from(error: EventError) -> Self {
         match error {
-            EventError::Length => Self::bad_request(unsent(&error.to_string())),
+            EventError::Length => Self::bad_request(broadcast_error_message(&error.to_string())),
             EventError::Name | EventError::Tag | EventError::Filter(_) => {
                 Self::bad_request(error.to_string())
             }
@@ -164,10 +168,10 @@ impl From<EventError> for ApiError {
     }
 }
 
-fn not_fired(error: &PoolError) -> ApiError {
-    let text = unsent(&error.to_string());
+fn fire_error(error: &PoolError) -> ApiError {
+    let text = broadcast_error_message(&error.to_string());
     match error {
-        PoolError::Serf(SerfError::Event(_)) => ApiError::bad_request(text),
+        PoolError::Serf(SerfError::EventTooLarge(_)) => ApiError::bad_request(text),
         PoolError::Serf(_) | PoolError::Stopped => ApiError::internal(text),
     }
 }
@@ -178,10 +182,10 @@ mod tests {
     use crate::json;
 
     #[test]
-    fn an_event_is_shown_with_every_field_in_the_order_of_the_reference() {
+    fn event_json_has_consul_field_order() {
         let mut event = Event::new("dep", b"hello", "p.*", "web", "x").unwrap();
         event.id = "8564f27e-7537-960e-8a71-51df980b6240".parse().unwrap();
-        let text = json::to_vec(&EventShape::new(&event)).unwrap();
+        let text = json::to_vec(&EventResponse::new(&event)).unwrap();
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "{\"ID\":\"8564f27e-7537-960e-8a71-51df980b6240\",\"Name\":\"dep\",\
@@ -189,11 +193,11 @@ mod tests {
              \"TagFilter\":\"x\",\"Version\":1,\"LTime\":0}"
         );
         let bare = Event::new("dep", b"", "", "", "").unwrap();
-        assert!(EventShape::new(&bare).payload.is_none());
+        assert!(EventResponse::new(&bare).payload.is_none());
     }
 
     #[test]
-    fn an_event_that_is_too_long_is_the_fault_of_who_sends_it() {
+    fn oversized_event_is_400() {
         for (error, text) in [
             (
                 ApiError::from(EventError::Length),
@@ -201,13 +205,13 @@ mod tests {
                  exceeds configured limit of 512 bytes before encoding\n\n",
             ),
             (
-                not_fired(&PoolError::Serf(SerfError::Event("after"))),
+                fire_error(&PoolError::Serf(SerfError::EventTooLarge("after"))),
                 "1 error occurred:\n\t* error broadcasting event to segment \"\": user event \
                  exceeds configured limit of 512 bytes after encoding\n\n",
             ),
         ] {
             assert_eq!((error.status().as_u16(), error.text()), (400, text));
         }
-        assert_eq!(not_fired(&PoolError::Stopped).status().as_u16(), 500);
+        assert_eq!(fire_error(&PoolError::Stopped).status().as_u16(), 500);
     }
 }

@@ -17,10 +17,10 @@ use crate::extract::Context;
 use crate::json::Json;
 use crate::query::Query;
 use crate::routes::Routes;
-use crate::{App, Shared};
+use crate::{App, SharedApp};
 
 /// How long a client agent waits for a server to supply check timestamps.
-const TIMES_WAIT: Duration = Duration::from_secs(1);
+const CHECK_TIMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -37,13 +37,13 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: the name or the type is invalid. 404: DNS is disabled on this agent.
 async fn explain(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
 ) -> Result<Response, ApiError> {
     app.api.require_local(&context)?;
     let name = query.get("name").unwrap_or_default();
-    let record_type = query.get_filled("type").unwrap_or("A");
+    let record_type = query.get_non_empty("type").unwrap_or("A");
     let question = Question::parse(name, record_type)
         .map_err(|error| ApiError::bad_request(format!("query parameter {error}")))?;
     let explainer = app.explainer.clone().ok_or_else(|| {
@@ -52,22 +52,22 @@ async fn explain(
         )
     })?;
     // This examines every instance of the service, which can be expensive.
-    let turn = app.turns.run(move || {
+    let job = app.encode_limiter.run(move || {
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(explainer.explain(&question))
     });
-    let mut explanation = turn.await?;
+    let mut explanation = job.await?;
     if app.api.known_servers().is_some() {
         // The timestamps are optional: explaining must also work while no server responds.
-        let added = add_times(&app, context, &mut explanation);
-        drop(tokio::time::timeout(TIMES_WAIT, added).await);
+        let added = add_check_times(&app, context, &mut explanation);
+        drop(tokio::time::timeout(CHECK_TIMES_TIMEOUT, added).await);
     }
     Ok(Json(explanation).into_response())
 }
 
 /// Fetches from a server when each failing check started to fail. A client agent's views do not
 /// have that.
-async fn add_times(
+async fn add_check_times(
     app: &App,
     context: RequestContext,
     explanation: &mut Explanation,
@@ -77,7 +77,7 @@ async fn add_times(
     instances.iter().find(|instance| instance.check.is_some())?;
     let request = ServiceRequest {
         service_name: explanation.service.as_deref()?.into(),
-        doubted: true,
+        include_unreachable: true,
         ..ServiceRequest::default()
     };
     let context = RequestContext {
@@ -85,12 +85,12 @@ async fn add_times(
         index: None,
         ..context
     };
-    let answer = app
+    let result = app
         .api
         .read::<ServiceNodes>(&context, &request)
         .await
         .ok()?;
-    let times = answer.encode(&app.turns, |rows| {
+    let times = result.encode(&app.encode_limiter, |rows| {
         let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
         let times = checks.map(|it| ((it.node.into(), it.id.into()), time(&it.since)));
         times.filter(|(_, time)| time.is_some()).collect()

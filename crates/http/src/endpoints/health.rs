@@ -12,10 +12,10 @@ use crate::routes::Routes;
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        .read_below("/v1/health/service/", service)
-        .read_below("/v1/health/node/", node)
-        .read_below("/v1/health/checks/", checks)
-        .read_below("/v1/health/state/", state)
+        .read_prefix("/v1/health/service/", service)
+        .read_prefix("/v1/health/node/", node)
+        .read_prefix("/v1/health/checks/", checks)
+        .read_prefix("/v1/health/state/", state)
 }
 
 /// `GET /v1/health/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
@@ -26,21 +26,21 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// Answer: list of `CheckServiceNode`.
 async fn service(get: Get) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
-    get.answer::<ServiceNodes>(&get.service()?).await
+    get.serve::<ServiceNodes>(&get.service_request()?).await
 }
 
 /// `GET /v1/health/node/:node?filter`: Lists the checks of a node and of its services.
 ///
 /// Answer: list of `HealthCheck`.
 async fn node(get: Get) -> Result<Response, ApiError> {
-    get.answer::<NodeChecks>(&get.node()?).await
+    get.serve::<NodeChecks>(&get.node_request()?).await
 }
 
 /// `GET /v1/health/checks/:service?filter&near&node-meta`: Lists the checks of a service.
 ///
 /// Answer: list of `HealthCheck`.
 async fn checks(get: Get) -> Result<Response, ApiError> {
-    get.answer::<ServiceChecks>(&get.service()?).await
+    get.serve::<ServiceChecks>(&get.service_request()?).await
 }
 
 /// `GET /v1/health/state/:state?filter&near&node-meta`: Lists the checks in a given state.
@@ -49,13 +49,13 @@ async fn checks(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `HealthCheck`.
 async fn state(get: Get) -> Result<Response, ApiError> {
-    let all = get.datacenter()?;
+    let all = get.datacenter_request()?;
     let request = StateRequest {
-        state: get.tail("check state")?.into(),
+        state: get.required_tail("check state")?.into(),
         node_meta: all.node_meta,
         source: all.source,
         options: all.options,
         ..StateRequest::default()
     };
-    get.answer::<ChecksInState>(&request).await
+    get.serve::<ChecksInState>(&request).await
 }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Serialize;
 
-use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, mistakes, several};
+use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, keyring_errors, multi_error};
 use herald_base::document::{Dialect, Fields};
 use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
@@ -19,9 +19,9 @@ use herald_types::RequestContext;
 use crate::error::ApiError;
 use crate::extract::{ApiBody, ApiJson, Token};
 use crate::json::Json;
-use crate::query::{Query, cut, parse_bool};
+use crate::query::{Query, parse_bool, quote_truncated};
 use crate::routes::Routes;
-use crate::{App, Shared};
+use crate::{App, SharedApp};
 
 /// Adds this group's route.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -36,7 +36,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// The keyring state reported by the members of one pool.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct PoolShape<'a> {
+struct PoolResponse<'a> {
     #[serde(rename = "WAN")]
     wan: bool,
     datacenter: &'a str,
@@ -54,19 +54,19 @@ struct PoolShape<'a> {
     error: Option<&'a str>,
 }
 
-impl<'a> PoolShape<'a> {
-    fn new(answer: &'a PoolKeys) -> Self {
-        let primary_keys = answer.primary_keys.iter();
+impl<'a> PoolResponse<'a> {
+    fn new(result: &'a PoolKeys) -> Self {
+        let primary_keys = result.primary_keys.iter();
         let named = primary_keys.filter(|(key, _)| !key.is_empty());
         Self {
-            wan: answer.wan,
-            datacenter: answer.datacenter.as_str(),
+            wan: result.wan,
+            datacenter: result.datacenter.as_str(),
             segment: "",
-            messages: &answer.messages,
-            keys: &answer.keys,
+            messages: &result.messages,
+            keys: &result.keys,
             primary_keys: named.map(|(key, count)| (key.as_str(), *count)).collect(),
-            members: answer.members,
-            error: answer.error.as_deref(),
+            members: result.members,
+            error: result.error.as_deref(),
         }
     }
 }
@@ -90,7 +90,7 @@ impl KeyBody {
     /// 400: the key is invalid.
     fn validate(&self) -> Result<Vec<u8>, ApiError> {
         match self.text.parse::<Key>() {
-            Ok(key) => Ok(key.octets().to_owned()),
+            Ok(key) => Ok(key.as_bytes().to_owned()),
             Err(error) => Err(ApiError::bad_request(format!("Bad request: {error}"))),
         }
     }
@@ -100,8 +100,8 @@ impl KeyBody {
 ///
 /// # Errors
 /// 400: the relay factor is not a number from 0 to 5, or `local-only` is not a boolean.
-fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
-    let relay_factor = match query.get_filled("relay-factor") {
+fn query_options(query: &Query) -> Result<KeyQueryOptions, ApiError> {
+    let relay_factor = match query.get_non_empty("relay-factor") {
         None => 0,
         Some(text) => relay_factor(text)?,
     };
@@ -112,21 +112,24 @@ fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
 ///
 /// # Errors
 /// 400: an option is invalid, or `local-only` is set.
-fn asking_for_change(query: &Query) -> Result<KeyQueryOptions, ApiError> {
-    let asking = asking(query)?;
+fn change_options(query: &Query) -> Result<KeyQueryOptions, ApiError> {
+    let options = query_options(query)?;
     if local_only(query)? {
         let text = "Bad request: local-only is only allowed when listing keys";
         return Err(ApiError::bad_request(text));
     }
-    Ok(asking)
+    Ok(options)
 }
 
 fn local_only(query: &Query) -> Result<bool, ApiError> {
-    let Some(text) = query.get_filled("local-only") else {
+    let Some(text) = query.get_non_empty("local-only") else {
         return Ok(false);
     };
     parse_bool(text).ok_or_else(|| {
-        let text = format!("Bad request: Error parsing local-only: {}", cut(text));
+        let text = format!(
+            "Bad request: Error parsing local-only: {}",
+            quote_truncated(text)
+        );
         ApiError::bad_request(text)
     })
 }
@@ -135,7 +138,7 @@ fn relay_factor(text: &str) -> Result<u8, ApiError> {
     let number: i64 = text.parse().map_err(|_| {
         ApiError::bad_request(format!(
             "Bad request: Error parsing relay factor: strconv.Atoi: parsing {}: invalid syntax",
-            cut(text)
+            quote_truncated(text)
         ))
     })?;
     u8::try_from(number).map_err(|_| out_of_range(RelayFactorError))
@@ -158,16 +161,18 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 /// # Errors
 /// 400: a parameter is invalid. 500: the agent is not a server, or not all members responded.
 async fn list(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Token(token): Token,
     query: Query,
 ) -> Result<Response, ApiError> {
-    let answers = app.ask(token, &KeyOperation::List, asking(&query)?).await?;
+    let results = app
+        .query_keyring(token, &KeyOperation::List, query_options(&query)?)
+        .await?;
     // Only local failures fail the request. Remote ones are reported in `Error`.
-    let own = answers.partition_point(|it| it.datacenter == *app.api.datacenter());
-    require_success(&answers[..own], false)?;
-    let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
-    Ok(Json(shown).into_response())
+    let own = results.partition_point(|it| it.datacenter == *app.api.datacenter());
+    require_success(&results[..own], false)?;
+    let view: Vec<_> = results.iter().map(PoolResponse::new).collect();
+    Ok(Json(view).into_response())
 }
 
 /// `POST /v1/operator/keyring?relay-factor`: Installs a gossip key on all members.
@@ -178,13 +183,13 @@ async fn list(
 /// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
 /// some may have.
 async fn install(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Token(token): Token,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Install(body.validate()?);
-    app.change(token, &operation, &query).await
+    app.change_keyring(token, &operation, &query).await
 }
 
 /// `PUT /v1/operator/keyring?relay-factor`: Makes an installed key the primary key, which all
@@ -196,13 +201,13 @@ async fn install(
 /// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
 /// some may have.
 async fn make_primary(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Token(token): Token,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Use(body.validate()?);
-    app.change(token, &operation, &query).await
+    app.change_keyring(token, &operation, &query).await
 }
 
 /// `DELETE /v1/operator/keyring?relay-factor`: Removes a gossip key from all members.
@@ -213,38 +218,38 @@ async fn make_primary(
 /// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
 /// some may have.
 async fn remove(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Token(token): Token,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Remove(body.validate()?);
-    app.change(token, &operation, &query).await
+    app.change_keyring(token, &operation, &query).await
 }
 
 impl App {
-    async fn change(
+    async fn change_keyring(
         &self,
         token: Option<Arc<str>>,
         operation: &KeyOperation,
         query: &Query,
     ) -> Result<StatusCode, ApiError> {
-        let answers = self
-            .ask(token, operation, asking_for_change(query)?)
+        let results = self
+            .query_keyring(token, operation, change_options(query)?)
             .await?;
-        let has_others = answers
+        let has_remote = results
             .iter()
             .any(|it| it.datacenter != *self.api.datacenter());
-        require_success(&answers, has_others)?;
+        require_success(&results, has_remote)?;
         Ok(StatusCode::OK)
     }
 
     /// Runs a keyring operation on the members of all pools.
-    async fn ask(
+    async fn query_keyring(
         &self,
         token: Option<Arc<str>>,
         operation: &KeyOperation,
-        asking: KeyQueryOptions,
+        options: KeyQueryOptions,
     ) -> Result<Vec<PoolKeys>, ApiError> {
         if !self.control.description().server {
             let text = "keyring operations must run against a server node";
@@ -257,26 +262,26 @@ impl App {
         };
         Ok(self
             .api
-            .ask_keys(&context, membership, operation, asking)
+            .query_keyring(&context, membership, operation, options)
             .await)
     }
 }
 
 /// Fails with one line per error. With `list_successes`, a last line names the pools that
 /// succeeded.
-fn require_success(answers: &[PoolKeys], tells_successes: bool) -> Result<(), ApiError> {
-    let lines = mistakes(answers);
+fn require_success(results: &[PoolKeys], list_successes: bool) -> Result<(), ApiError> {
+    let lines = keyring_errors(results);
     if lines.is_empty() {
         return Ok(());
     }
-    let mut text = several(&lines);
-    let done: Vec<_> = answers
+    let mut text = multi_error(&lines);
+    let succeeded: Vec<_> = results
         .iter()
         .filter(|it| it.error.is_none())
-        .map(PoolKeys::pool)
+        .map(PoolKeys::pool_name)
         .collect();
-    if tells_successes && !done.is_empty() {
-        text = format!("{text}The change is made in: {}\n", done.join(", "));
+    if list_successes && !succeeded.is_empty() {
+        text = format!("{text}The change is made in: {}\n", succeeded.join(", "));
     }
     Err(ApiError::internal(text))
 }
@@ -293,12 +298,12 @@ mod tests {
             .collect()
     }
 
-    fn shown(answers: &[PoolKeys]) -> String {
-        let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
-        String::from_utf8(json::to_vec(&shown).unwrap()).unwrap()
+    fn to_json(results: &[PoolKeys]) -> String {
+        let view: Vec<_> = results.iter().map(PoolResponse::new).collect();
+        String::from_utf8(json::to_vec(&view).unwrap()).unwrap()
     }
 
-    fn answer(wan: bool, members: usize) -> PoolKeys {
+    fn pool_keys(wan: bool, members: usize) -> PoolKeys {
         PoolKeys {
             wan,
             datacenter: "dc1".parse().unwrap(),
@@ -311,11 +316,11 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_shown_as_the_reference_shows_them() {
-        let mut lan = answer(false, 2);
+    fn key_list_json_matches_consul() {
+        let mut lan = pool_keys(false, 2);
         lan.keys.insert("Yg==".to_owned(), 1);
         assert_eq!(
-            shown(&[answer(true, 1), lan]),
+            to_json(&[pool_keys(true, 1), lan]),
             "[{\"WAN\":true,\"Datacenter\":\"dc1\",\"Segment\":\"\",\"Keys\":{\"YQ==\":1},\
              \"PrimaryKeys\":{\"YQ==\":1},\"NumNodes\":1},{\"WAN\":false,\"Datacenter\":\"dc1\",\
              \"Segment\":\"\",\"Keys\":{\"YQ==\":2,\"Yg==\":1},\"PrimaryKeys\":{\"YQ==\":2},\
@@ -324,12 +329,12 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_shown_and_members_without_a_primary_key_are_not_counted() {
-        let mut lan = answer(false, 1);
+    fn key_list_includes_messages_and_omits_empty_primary_key() {
+        let mut lan = pool_keys(false, 1);
         let text = "truncated key list response, showing first 2 of 9 keys";
         lan.messages.insert("n1".to_owned(), text.to_owned());
         lan.primary_keys = counts(&[("", 1)]);
-        let text = shown(&[lan]);
+        let text = to_json(&[lan]);
         let part =
             "\"Messages\":{\"n1\":\"truncated key list response, showing first 2 of 9 keys\"}";
         assert!(text.contains(part), "{text}");
@@ -337,34 +342,34 @@ mod tests {
     }
 
     #[test]
-    fn the_relay_factor_has_a_range() {
-        let asking = |text| match asking(&Query::parse(text).unwrap()) {
-            Ok(asking) => Ok(asking),
+    fn invalid_query_options_are_rejected() {
+        let options = |text| match query_options(&Query::parse(text).unwrap()) {
+            Ok(options) => Ok(options),
             Err(error) => Err(error.text().to_owned()),
         };
-        assert_eq!(asking(""), Ok(KeyQueryOptions::default()));
+        assert_eq!(options(""), Ok(KeyQueryOptions::default()));
         assert_eq!(
-            asking("relay-factor=5&local-only=true"),
+            options("relay-factor=5&local-only=true"),
             Ok(KeyQueryOptions::new(5, true).unwrap())
         );
         let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
         for text in ["relay-factor=6", "relay-factor=-1", "relay-factor=300"] {
-            assert_eq!(asking(text), Err(range.to_owned()), "{text}");
+            assert_eq!(options(text), Err(range.to_owned()), "{text}");
         }
         assert_eq!(
-            asking("relay-factor=x").unwrap_err(),
+            options("relay-factor=x").unwrap_err(),
             "Bad request: Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax"
         );
         assert_eq!(
-            asking("local-only=x").unwrap_err(),
+            options("local-only=x").unwrap_err(),
             "Bad request: Error parsing local-only: \"x\""
         );
-        let change = asking_for_change(&Query::parse("local-only=1").unwrap());
+        let change = change_options(&Query::parse("local-only=1").unwrap());
         assert_eq!(change.unwrap_err().status(), StatusCode::BAD_REQUEST);
     }
 
     #[test]
-    fn what_is_no_key_is_refused_before_anybody_is_asked() {
+    fn invalid_key_is_rejected_before_querying_members() {
         let check = |text: &str| {
             let body = KeyBody {
                 text: text.to_owned(),

@@ -9,16 +9,16 @@ use axum::routing::get;
 use itertools::Itertools as _;
 use serde::Serialize;
 
-use herald_api::methods::kv::{self, Apply, ApplyRequest, KeyRecord, KeyRequest, NamesRequest};
+use herald_api::methods::kv::{self, Apply, ApplyRequest, KeyRecord, KeyRequest, ListKeysRequest};
 use herald_api::wire::Blob;
 use herald_api::{RowIter, Write as _};
 use herald_store::kv::Verb;
 use herald_types::{RequestContext, duration};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{Octets, Tail};
+use crate::extract::{PathTail, RawBody};
 use crate::json::{self, Json};
 use crate::query::{Query, parse_bool};
 use crate::read::Get;
@@ -31,7 +31,7 @@ const LOCK_DELAY: &str = "x-herald-lock-delay";
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let methods = get(read).put(write).delete(delete);
-    routes.methods_below("/v1/kv/", methods, "OPTIONS,GET,PUT,DELETE")
+    routes.methods_prefix("/v1/kv/", methods, "OPTIONS,GET,PUT,DELETE")
 }
 
 /// `GET /v1/kv/:key`: Reads a key, or all keys with a prefix.
@@ -57,34 +57,37 @@ async fn read(get: Get) -> Result<Response, ApiError> {
     };
     let response = if query.has("keys") {
         let separator = query.get("separator").or_else(|| query.get("seperator"));
-        let answer = get.read::<kv::ListKeys>(&NamesRequest {
+        let result = get.read::<kv::ListKeys>(&ListKeysRequest {
             prefix: prefix.into(),
             separator: separator.unwrap_or_default().into(),
-            ..NamesRequest::default()
+            ..ListKeysRequest::default()
         });
         // The root exists even in an empty store.
         let is_root = prefix.is_empty();
-        get.respond(answer.await?, move |rows| list(rows, is_root))
+        get.respond(result.await?, move |rows| list_response(rows, is_root))
             .await
     } else if query.has("recurse") {
-        let answer = get.read::<kv::List>(&request).await?;
-        get.respond(answer, |rows| list(rows, false)).await
+        let result = get.read::<kv::List>(&request).await?;
+        get.respond(result, |rows| list_response(rows, false)).await
     } else {
-        get.tail("key name")?;
-        let (answer, is_raw) = (get.read::<kv::Get>(&request).await?, query.has("raw"));
+        get.required_tail("key name")?;
+        let (result, is_raw) = (get.read::<kv::Get>(&request).await?, query.has("raw"));
         let encode = move |rows: RowIter<'_, _>| {
             if is_raw {
-                Ok(raw(rows))
+                Ok(raw_response(rows))
             } else {
-                list(rows, false)
+                list_response(rows, false)
             }
         };
-        get.respond(answer, encode).await
+        get.respond(result, encode).await
     };
     response.map(reply::without_consistency)
 }
 
-fn list(rows: impl Iterator<Item: Serialize>, may_be_empty: bool) -> serde_json::Result<Response> {
+fn list_response(
+    rows: impl Iterator<Item: Serialize>,
+    may_be_empty: bool,
+) -> serde_json::Result<Response> {
     let mut rows = rows.peekable();
     if rows.peek().is_none() && !may_be_empty {
         return Ok(StatusCode::NOT_FOUND.into_response());
@@ -92,7 +95,7 @@ fn list(rows: impl Iterator<Item: Serialize>, may_be_empty: bool) -> serde_json:
     json::list(rows).map(json::body_response)
 }
 
-fn raw(mut rows: RowIter<'_, kv::Get>) -> Response {
+fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
     // The value is untrusted, so a browser must not execute it.
     let headers = [
         (CONTENT_TYPE, "text/plain"),
@@ -122,18 +125,18 @@ fn raw(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// 400: the key or a parameter is invalid. 413: the value is too large. 429: the store is full.
 /// 500: the session of `acquire` does not exist, or there is no leader.
 async fn write(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
-    Tail(key): Tail,
-    Octets(value): Octets,
+    PathTail(key): PathTail,
+    RawBody(value): RawBody,
 ) -> Result<Response, ApiError> {
     let conditions = [
         ("acquire", Verb::Lock),
         ("cas", Verb::Cas),
         ("release", Verb::Unlock),
     ];
-    let verb = verb(&query, &conditions)?.unwrap_or(Verb::Set);
+    let verb = select_verb(&query, &conditions)?.unwrap_or(Verb::Set);
     let session = query.get("acquire").or_else(|| query.get("release"));
     let entry = KeyRecord {
         key: key.as_str().into(),
@@ -143,14 +146,14 @@ async fn write(
         session: session.unwrap_or_default().into(),
         ..KeyRecord::default()
     };
-    let is_done = apply(&app, &context, verb, entry).await?;
+    let succeeded = apply(&app, &context, verb, entry).await?;
     if verb == Verb::Lock
-        && !is_done
-        && let Some(left) = app.api.time_left(&context, &key).await.into_values().next()
+        && !succeeded
+        && let Some(remaining) = app.api.time_left(&context, &key).await.into_values().next()
     {
-        return Ok(([(LOCK_DELAY, duration::format(left))], Json(false)).into_response());
+        return Ok(([(LOCK_DELAY, duration::format(remaining))], Json(false)).into_response());
     }
-    Ok(Json(is_done).into_response())
+    Ok(Json(succeeded).into_response())
 }
 
 /// `DELETE /v1/kv/:key?dc`: Deletes a key and its lock, or all keys with a prefix.
@@ -166,14 +169,14 @@ async fn write(
 /// # Errors
 /// 400: the key or a parameter is invalid. 500: there is no leader.
 async fn delete(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
-    Tail(key): Tail,
+    PathTail(key): PathTail,
 ) -> Result<Json<bool>, ApiError> {
     let conditions = [("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)];
-    let is_off = query.get("recurse").and_then(parse_bool) == Some(false);
-    let verb = verb(&query, &conditions[..if is_off { 1 } else { 2 }])?;
+    let recurse_disabled = query.get("recurse").and_then(parse_bool) == Some(false);
+    let verb = select_verb(&query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
     let entry = KeyRecord {
         key: key.into(),
         modify_index: query.number("cas")?,
@@ -186,7 +189,7 @@ async fn delete(
 
 /// Applies a write and returns whether it took effect.
 async fn apply(
-    app: &Shared,
+    app: &SharedApp,
     context: &RequestContext,
     verb: Verb,
     entry: KeyRecord<'_>,
@@ -200,11 +203,11 @@ async fn apply(
 }
 
 /// Returns the verb whose parameter is in the query. More than one is an error.
-fn verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiError> {
-    let given = choices.iter().filter(|(name, _)| query.has(name));
-    let choice = given.at_most_one().map_err(|given| {
-        let mut pairs = given.map(|(name, _)| {
-            let value = query.get(name).map(herald_base::document::shown);
+fn select_verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiError> {
+    let present = choices.iter().filter(|(name, _)| query.has(name));
+    let choice = present.at_most_one().map_err(|present| {
+        let mut pairs = present.map(|(name, _)| {
+            let value = query.get(name).map(herald_base::document::escape_truncated);
             format!("{name}={}", value.unwrap_or_default())
         });
         ApiError::bad_request(format!("Conflicting flags: {}", pairs.join("&")))

@@ -18,11 +18,11 @@ pub(crate) mod txn;
 
 use herald_api::Resource;
 
-use crate::routes::Group;
+use crate::routes::RouteGroup;
 
 /// The groups of paths; a new one is a line here. A group that does not call methods of the API names
 /// the resource on which its callers need rights.
-pub(crate) const GROUPS: &[Group] = &[
+pub(crate) const GROUPS: &[RouteGroup] = &[
     (catalog::routes, None),
     (console::routes, None),
     (coordinate::routes, None),

@@ -15,12 +15,12 @@ use crate::control::ClusterServer;
 use crate::error::ApiError;
 use crate::extract::Context;
 use crate::json::Json;
-use crate::query::{Query, cut};
+use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
-use crate::{App, Shared};
+use crate::{App, SharedApp};
 
 /// Maximum number of servers that a client agent suggests in its error.
-const NAMED_MAX: usize = 3;
+const MAX_SUGGESTED_SERVERS: usize = 3;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -36,7 +36,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct DigestShape {
+struct DigestResponse {
     index: u64,
     digest: String,
 }
@@ -48,10 +48,10 @@ struct DigestShape {
 /// # Errors
 /// 500: no server responds.
 async fn configuration(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
 ) -> Result<Json<RaftServers>, ApiError> {
-    Ok(Json(app.api.look_up::<Configuration>(&context).await?))
+    Ok(Json(app.api.lookup::<Configuration>(&context).await?))
 }
 
 /// `DELETE /v1/operator/raft/peer`: Removes a server from the Raft configuration.
@@ -65,13 +65,13 @@ async fn configuration(
 /// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
 /// or this server is not the leader.
 async fn remove_peer(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
 ) -> Result<StatusCode, ApiError> {
     app.api.require_local(&context)?;
-    let choice = Choice::of(&query)?;
-    let id = choice.find(&app.cluster_servers()?)?;
+    let selector = PeerSelector::from_query(&query)?;
+    let id = selector.find(&app.cluster_servers()?)?;
     let removed = app.control.remove_server(id).await;
     removed.map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(StatusCode::OK)
@@ -88,34 +88,34 @@ async fn remove_peer(
 /// 500: this is a client agent, or the agent is stopping. 503: too many large responses are being
 /// encoded.
 async fn digest(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
 ) -> Result<Response, ApiError> {
     app.api.require_local(&context)?;
     // Called only to reject the request on a client agent.
     app.cluster_servers()?;
-    let state = app.api.replica(&context)?;
-    let work = move || DigestShape {
+    let state = app.api.local_state(&context)?;
+    let work = move || DigestResponse {
         index: state.applied().0,
         digest: format!("{:016x}", state.digest()),
     };
-    Ok(Json(app.turns.run(work).await?).into_response())
+    Ok(Json(app.encode_limiter.run(work).await?).into_response())
 }
 
 /// Selects a server by ID or address.
 #[derive(Debug, PartialEq, Eq)]
-enum Choice {
+enum PeerSelector {
     Id(String),
     Address(String),
 }
 
-impl Choice {
+impl PeerSelector {
     /// Parses `?id=` or `?address=`.
     ///
     /// # Errors
     /// 400: neither or both are given.
-    fn of(query: &Query) -> Result<Self, ApiError> {
-        match (query.get_filled("id"), query.get_filled("address")) {
+    fn from_query(query: &Query) -> Result<Self, ApiError> {
+        match (query.get_non_empty("id"), query.get_non_empty("address")) {
             (Some(id), None) => Ok(Self::Id(id.to_owned())),
             (None, Some(address)) => Ok(Self::Address(address.to_owned())),
             (None, None) => Err(ApiError::bad_request(
@@ -143,7 +143,7 @@ impl Choice {
             Self::Address(address) => server.address.to_string() == *address,
         });
         let server = found.ok_or_else(|| {
-            let text = cut(text);
+            let text = quote_truncated(text);
             ApiError::internal(format!(
                 "{what} {text} was not found in the Raft configuration"
             ))
@@ -159,20 +159,21 @@ impl App {
     /// 500: this is a client agent.
     fn cluster_servers(&self) -> Result<Vec<ClusterServer>, ApiError> {
         let servers = self.control.servers();
-        servers.ok_or_else(|| ApiError::internal(ask_a_server(&self.control.members(false))))
+        servers
+            .ok_or_else(|| ApiError::internal(not_a_server_message(&self.control.members(false))))
     }
 }
 
 /// Builds a client agent's error message, which suggests servers that can handle the request.
-fn ask_a_server(members: &[Member]) -> String {
-    let servers = members.iter().filter_map(tags::Server::of);
+fn not_a_server_message(members: &[Member]) -> String {
+    let servers = members.iter().filter_map(tags::Server::from_member);
     let alive = servers.filter(|server| server.status == MemberStatus::Alive);
-    let named = alive.map(|server| format!("{} ({})", server.name, server.address.ip()));
-    let named: Vec<_> = named.take(NAMED_MAX).collect();
-    let asked = "this agent is a client and does not know: ask a server";
-    match named.as_slice() {
-        [] => asked.to_owned(),
-        named => format!("{asked}, such as {}", named.join(", ")),
+    let suggested = alive.map(|server| format!("{} ({})", server.name, server.address.ip()));
+    let suggested: Vec<_> = suggested.take(MAX_SUGGESTED_SERVERS).collect();
+    let message = "this agent is a client and does not know: ask a server";
+    match suggested.as_slice() {
+        [] => message.to_owned(),
+        suggested => format!("{message}, such as {}", suggested.join(", ")),
     }
 }
 
@@ -187,21 +188,21 @@ mod tests {
         }
     }
 
-    fn found(query: &str) -> Result<NodeId, (u16, String)> {
-        let told = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
-        let choice = Choice::of(&Query::parse(query).unwrap()).map_err(told)?;
-        choice.find(&[server(1), server(2)]).map_err(told)
+    fn select(query: &str) -> Result<NodeId, (u16, String)> {
+        let to_pair = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
+        let selector = PeerSelector::from_query(&Query::parse(query).unwrap()).map_err(to_pair)?;
+        selector.find(&[server(1), server(2)]).map_err(to_pair)
     }
 
     #[test]
-    fn servers_are_shown_as_the_reference_shows_them() {
+    fn raft_configuration_json_matches_consul() {
         let server = herald_api::methods::status::RaftServer {
             id: NodeId::from_u128(1).to_string(),
             node: "s1".to_owned(),
             address: "10.0.0.1:8300".to_owned(),
-            leads: true,
+            is_leader: true,
             protocol_version: "3".to_owned(),
-            votes: true,
+            is_voter: true,
         };
         let shape = RaftServers {
             servers: vec![server],
@@ -217,26 +218,26 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_chosen_by_its_id_or_its_address() {
+    fn peer_is_selected_by_id_or_address() {
         let second = NodeId::from_u128(2);
-        assert_eq!(found("address=10.0.0.2:8300"), Ok(second));
-        assert_eq!(found(&format!("id={second}")), Ok(second));
+        assert_eq!(select("address=10.0.0.2:8300"), Ok(second));
+        assert_eq!(select(&format!("id={second}")), Ok(second));
     }
 
     #[test]
-    fn a_choice_of_none_of_two_or_of_nobody_is_refused() {
-        let refused = |query| found(query).unwrap_err();
-        let (status, text) = refused("");
+    fn missing_ambiguous_or_unknown_peer_is_rejected() {
+        let rejected = |query| select(query).unwrap_err();
+        let (status, text) = rejected("");
         assert_eq!(status, 400);
         assert!(
             text.starts_with("Bad request: Must specify either ?id"),
             "{text}"
         );
         let both = "Bad request: Must specify only one of ?id or ?address";
-        assert_eq!(refused("id=a&address=b"), (400, both.to_owned()));
-        let nobody = "address \"x\" was not found in the Raft configuration";
-        assert_eq!(refused("address=x"), (500, nobody.to_owned()));
-        let nobody = "id \"x\" was not found in the Raft configuration";
-        assert_eq!(refused("id=x"), (500, nobody.to_owned()));
+        assert_eq!(rejected("id=a&address=b"), (400, both.to_owned()));
+        let not_found = "address \"x\" was not found in the Raft configuration";
+        assert_eq!(rejected("address=x"), (500, not_found.to_owned()));
+        let not_found = "id \"x\" was not found in the Raft configuration";
+        assert_eq!(rejected("id=x"), (500, not_found.to_owned()));
     }
 }

@@ -14,12 +14,12 @@ use herald_api::wire::{QueryMeta, QuerySource, Text, record};
 use herald_base::document::{Dialect, Fields};
 use herald_types::Consistency;
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{ApiBody, ApiJson, Tail};
+use crate::extract::{ApiBody, ApiJson, PathTail};
 use crate::json::{self, Json};
-use crate::query::cut;
+use crate::query::quote_truncated;
 use crate::read::Get;
 use crate::reply;
 use crate::routes::Routes;
@@ -47,7 +47,7 @@ impl ApiBody for PreparedQuery<'_> {
 ///
 /// Answer: list of `PreparedQuery`.
 async fn list(get: Get) -> Result<Response, ApiError> {
-    get.answer::<query::List>(&get.datacenter()?).await
+    get.serve::<query::List>(&get.datacenter_request()?).await
 }
 
 /// `POST /v1/query?dc`: Creates a prepared query and returns its `ID`.
@@ -59,7 +59,7 @@ async fn list(get: Get) -> Result<Response, ApiError> {
 /// 400: the definition is invalid, its name is taken, or its session is unknown.
 /// 429: there are too many queries.
 async fn create(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     ApiJson(query): ApiJson<PreparedQuery<'static>>,
 ) -> Result<Json<Value>, ApiError> {
@@ -74,8 +74,8 @@ async fn create(
 /// # Errors
 /// 404: no query has this ID.
 async fn show(get: Get) -> Result<Response, ApiError> {
-    let id = get.tail("query ID")?.into();
-    get.answer::<query::Get>(&QueryIdRequest {
+    let id = get.required_tail("query ID")?.into();
+    get.serve::<query::Get>(&QueryIdRequest {
         id,
         ..QueryIdRequest::default()
     })
@@ -90,9 +90,9 @@ async fn show(get: Get) -> Result<Response, ApiError> {
 /// 400: no query has this ID, the definition is invalid, its name is taken, or its session is
 /// unknown.
 async fn update(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
     ApiJson(mut query): ApiJson<PreparedQuery<'static>>,
 ) -> Result<StatusCode, ApiError> {
     query.id = id.into();
@@ -105,9 +105,9 @@ async fn update(
 /// # Errors
 /// 400: no query has this ID.
 async fn delete(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<StatusCode, ApiError> {
     app.api.write(&context, Apply::delete(&id)).await?;
     Ok(StatusCode::OK)
@@ -115,7 +115,7 @@ async fn delete(
 
 /// `GET /v1/query/:name/execute?cached`: Executes the prepared query with this name or ID.
 ///
-/// The response has `Service`, `DNS` and `Nodes`, which lists instances in the format of
+/// The response has `Service`, `DNS_TIMEOUT` and `Nodes`, which lists instances in the format of
 /// `/v1/health/service`. Blocking queries are not supported.
 ///
 /// - `near`: Sorts by round-trip time from this node. `_agent` means the agent's own node, and
@@ -134,39 +134,48 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
         .get("x-forwarded-for")
         .and_then(|all| all.to_str().ok()?.split(',').next()?.trim().parse().ok());
     let client = forwarded.or(context.source).map(|ip| ip.to_string());
-    let limit = get.query.get_filled("limit").unwrap_or("0");
-    let place = |node: Text<'static>, ip: Option<String>| QuerySource {
+    let limit = get.query.get_non_empty("limit").unwrap_or("0");
+    let query_source = |node: Text<'static>, ip: Option<String>| QuerySource {
         datacenter: app.api.datacenter().as_str().into(),
         ip: ip.unwrap_or_default().into(),
         node,
         ..QuerySource::default()
     };
     let request = ExecuteRequest {
-        name: get.tail("query name")?.into(),
+        name: get.required_tail("query name")?.into(),
         limit: limit.parse().map_err(|_| {
-            ApiError::bad_request(format!("Bad limit: {} is not an integer", cut(limit)))
+            ApiError::bad_request(format!(
+                "Bad limit: {} is not an integer",
+                quote_truncated(limit)
+            ))
         })?,
-        connect: get.query.switch("connect")?,
-        source: place(
+        connect: get.query.flag("connect")?,
+        source: query_source(
             get.query.get("near").unwrap_or_default().to_owned().into(),
             client,
         ),
-        agent: place(app.local.node_name().to_string().into(), None),
+        agent: query_source(app.local.node_name().to_string().into(), None),
         ..ExecuteRequest::default()
     };
-    let consistency = get.named_consistency();
-    let own = app.api.translates().then(|| app.api.datacenter().clone());
-    let answer = app
+    let consistency = get.reported_consistency();
+    let local_dc = app
         .api
-        .execute(context, &request, &app.turns, move |mut result, meta| {
+        .translates_wan_addresses()
+        .then(|| app.api.datacenter().clone());
+    let outcome = app.api.execute_query(
+        context,
+        &request,
+        &app.encode_limiter,
+        move |mut result, meta| {
             // Only results from a remote datacenter get WAN addresses.
-            if own.is_some_and(|own| result.datacenter != own.as_str()) {
+            if local_dc.is_some_and(|local_dc| result.datacenter != local_dc.as_str()) {
                 result.nodes.translate();
             }
             (with_meta(result, meta, consistency), meta)
-        });
-    let (body, meta) = answer.await.map_err(ApiError::of_read)?;
-    Ok(get.marked(json::body_response(body?), meta))
+        },
+    );
+    let (body, meta) = outcome.await.map_err(ApiError::from_read)?;
+    Ok(get.with_read_headers(json::body_response(body?), meta))
 }
 
 record! {
@@ -185,14 +194,14 @@ record! {
 /// # Errors
 /// 400: the ID belongs to a template. 404: no query has this name or ID.
 async fn explain(get: Get) -> Result<Response, ApiError> {
-    let name = get.tail("query name")?.into();
+    let name = get.required_tail("query name")?.into();
     let request = ExecuteRequest {
         name,
         ..ExecuteRequest::default()
     };
-    let answer = get.read::<query::Explain>(&request).await?;
-    let (meta, consistency) = (answer.meta, get.context.consistency);
-    let response = get.respond(answer, move |mut rows| {
+    let outcome = get.read::<query::Explain>(&request).await?;
+    let (meta, consistency) = (outcome.meta, get.context.consistency);
+    let response = get.respond(outcome, move |mut rows| {
         with_meta(Explanation { query: rows.next() }, meta, consistency).map(json::body_response)
     });
     response.await
@@ -205,15 +214,15 @@ fn with_meta(
     consistency: Consistency,
 ) -> serde_json::Result<Vec<u8>> {
     #[derive(Serialize)]
-    struct Both<A, B> {
+    struct BodyWithMeta<A, B> {
         #[serde(flatten)]
         body: A,
         #[serde(flatten)]
         meta: B,
     }
     let meta = QueryMeta {
-        consistency_level: reply::level(consistency).into(),
+        consistency_level: reply::consistency_name(consistency).into(),
         ..meta.into()
     };
-    json::to_vec(&Both { body, meta })
+    json::to_vec(&BodyWithMeta { body, meta })
 }

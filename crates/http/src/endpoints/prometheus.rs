@@ -41,7 +41,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// Answer: list of `TargetGroup`.
 async fn targets(get: Get) -> Result<Response, ApiError> {
-    let service_names: Vec<_> = get.query.all("service").map(Text::from).collect();
+    let service_names: Vec<_> = get.query.get_all("service").map(Text::from).collect();
     if service_names.iter().any(|name| name.is_empty()) {
         return Err(ApiError::bad_request("Missing service name"));
     }
@@ -54,7 +54,7 @@ async fn targets(get: Get) -> Result<Response, ApiError> {
         options: selectors.options,
         ..ServiceDumpRequest::default()
     };
-    get.answer_with::<ServiceDump>(&request, |rows| json::list(rows.map(TargetGroup::new)))
+    get.serve_with::<ServiceDump>(&request, |rows| json::list(rows.map(TargetGroup::new)))
         .await
 }
 

@@ -16,29 +16,29 @@ use herald_api::{HealthFilter, MethodError, Read, RowIter, Write as _};
 use herald_base::document::{self, Dialect, Field, Fields, Value};
 use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{ApiBody, Octets, Tail, read_body};
+use crate::extract::{ApiBody, PathTail, RawBody, read_body};
 use crate::json::{self, Json};
-use crate::query::shown;
+use crate::query::escape_truncated;
 use crate::read::Get;
 use crate::reply;
 use crate::routes::Routes;
 
 /// The default lock-delay of a session.
-const LOCK_DELAY: Duration = Duration::from_secs(15);
+const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 /// A numeric lock-delay below this value is in seconds; otherwise it is in nanoseconds.
-const SECONDS_MAX: u64 = 1_000;
+const SECONDS_THRESHOLD: u64 = 1_000;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/session/create", create)
-        .write_below("/v1/session/destroy/", destroy)
-        .write_below("/v1/session/renew/", renew)
-        .read_below("/v1/session/info/", info)
-        .read_below("/v1/session/node/", node)
+        .write_prefix("/v1/session/destroy/", destroy)
+        .write_prefix("/v1/session/renew/", renew)
+        .read_prefix("/v1/session/info/", info)
+        .read_prefix("/v1/session/node/", node)
         .read("/v1/session/list", list)
 }
 
@@ -64,11 +64,15 @@ impl ApiBody for SessionBody {
         };
         let session = SessionRecord {
             name: fields.get("Name"),
-            lock_delay: nanoseconds(fields.with("LockDelay", lock_delay).or(Some(LOCK_DELAY))),
+            lock_delay: nanoseconds(
+                fields
+                    .get_with("LockDelay", lock_delay)
+                    .or(Some(DEFAULT_LOCK_DELAY)),
+            ),
             behavior: fields.get("Behavior"),
             ttl: fields.get("TTL"),
             node_checks: fields.get::<Option<_>>("NodeChecks").or(usual),
-            service_checks: Some(fields.with("ServiceChecks", |it| it.list(service_check))),
+            service_checks: Some(fields.get_with("ServiceChecks", |it| it.list(service_check))),
             checks,
             ..SessionRecord::default()
         };
@@ -83,7 +87,7 @@ impl ApiBody for SessionBody {
 )]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     match &field.node.value {
-        Value::Number(number) if number.as_u64().is_some_and(|it| it < SECONDS_MAX) => {
+        Value::Number(number) if number.as_u64().is_some_and(|it| it < SECONDS_THRESHOLD) => {
             Some(number.as_u64().map(Duration::from_secs))
         }
         _ => field.get(),
@@ -92,9 +96,9 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
 
 /// Parses a session creation body. The body may be empty, and `null` for a list of checks means an
 /// empty list.
-fn read_session(octets: &[u8]) -> Result<SessionBody, ApiError> {
-    let is_empty = octets.trim_ascii().is_empty();
-    let mut body = document::json::parse_body(if is_empty { b"{}" } else { octets })?;
+fn read_session(bytes: &[u8]) -> Result<SessionBody, ApiError> {
+    let is_empty = bytes.trim_ascii().is_empty();
+    let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
     if let Value::Object(entries) = &mut body.value {
         for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
             if entry.key.to_ascii_lowercase().ends_with("checks") {
@@ -120,14 +124,14 @@ fn read_session(octets: &[u8]) -> Result<SessionBody, ApiError> {
 /// 400: a field is invalid, the node or a check does not exist, or a check is critical. 429: there
 /// are too many sessions. 500: the `TTL` is out of range, or there is no leader.
 async fn create(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
-    Octets(body): Octets,
+    RawBody(body): RawBody,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     let SessionBody { node, mut session } = read_session(&body)?;
     session.node = match node {
         Some(node) => node,
-        None if app.api.is_foreign(&context) => healthy_server(&app, &context).await?.into(),
+        None if app.api.is_remote(&context) => healthy_server(&app, &context).await?.into(),
         None => app.local.node_name().to_string().into(),
     };
     let verb = "create".into();
@@ -136,7 +140,7 @@ async fn create(
 }
 
 /// Returns the name of a healthy server in a remote datacenter, where this agent's node is unknown.
-async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String, ApiError> {
+async fn healthy_server(app: &SharedApp, context: &RequestContext) -> Result<String, ApiError> {
     let request = ServiceRequest {
         service_name: SERVERS_SERVICE.into(),
         health_filter: HealthFilter::Passing as i64,
@@ -147,12 +151,13 @@ async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String
         index: None,
         ..context.clone()
     };
-    let answer = app.api.read::<ServiceNodes>(&context, &request).await?;
-    let node = answer.encode(&app.turns, |mut rows| {
+    let result = app.api.read::<ServiceNodes>(&context, &request).await?;
+    let node = result.encode(&app.encode_limiter, |mut rows| {
         rows.find_map(|row| Some(row.node?.node.into()))
     });
-    node.await?
-        .ok_or_else(|| ApiError::internal("the datacenter has no healthy server").retry())
+    node.await?.ok_or_else(|| {
+        ApiError::internal("the datacenter has no healthy server").with_retry_after()
+    })
 }
 
 /// `PUT /v1/session/destroy/:id?dc`: Destroys a session. Its locks can be acquired again after the
@@ -165,12 +170,12 @@ async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String
 /// # Errors
 /// 400: the ID is missing. 500: there is no leader.
 async fn destroy(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<Json<bool>, ApiError> {
     let session = SessionRecord {
-        id: required(&id)?.into(),
+        id: require_id(&id)?.into(),
         ..SessionRecord::default()
     };
     let verb = "destroy".into();
@@ -186,23 +191,23 @@ async fn destroy(
 /// # Errors
 /// 400: the ID is missing. 404: the session no longer exists. 500: there is no leader.
 async fn renew(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<Response, ApiError> {
-    let method = Renew::new(SessionRequest::new(required(&id)?))?;
+    let method = Renew::new(SessionRequest::new(require_id(&id)?))?;
     let reply = app.api.write(&context, method).await?;
     let reply: RenewReply<'_> = reply.decode().map_err(MethodError::from)?;
     match reply.sessions.filter(|it| !it.is_empty()) {
         Some(sessions) => Ok(Json(sessions).into_response()),
         None => Err(ApiError::not_found(format!(
             "Session id '{}' not found",
-            shown(&id)
+            escape_truncated(&id)
         ))),
     }
 }
 
-fn required(id: &str) -> Result<&str, ApiError> {
+fn require_id(id: &str) -> Result<&str, ApiError> {
     let id = Some(id).filter(|id| !id.is_empty());
     id.ok_or_else(|| ApiError::bad_request("Missing session"))
 }
@@ -211,22 +216,22 @@ fn required(id: &str) -> Result<&str, ApiError> {
 ///
 /// Answer: list of `SessionRecord`.
 async fn info(get: Get) -> Result<Response, ApiError> {
-    let request = SessionRequest::new(get.tail("session")?);
-    answer::<session::Get>(&get, &request).await
+    let request = SessionRequest::new(get.required_tail("session")?);
+    serve_read::<session::Get>(&get, &request).await
 }
 
 /// `GET /v1/session/node/:node`: Lists the sessions of a node.
 ///
 /// Answer: list of `SessionRecord`.
 async fn node(get: Get) -> Result<Response, ApiError> {
-    answer::<session::OfNode>(&get, &get.node()?).await
+    serve_read::<session::NodeSessions>(&get, &get.node_request()?).await
 }
 
-fn answer<'a, M: Read>(
+fn serve_read<'a, M: Read>(
     get: &'a Get,
     request: &M::Request<'_>,
 ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
-    let response = get.answer::<M>(request);
+    let response = get.serve::<M>(request);
     async { response.await.map(reply::without_consistency) }
 }
 
@@ -237,21 +242,21 @@ fn answer<'a, M: Read>(
 ///
 /// Answer: list of `SessionRecord`.
 async fn list(get: Get) -> Result<Response, ApiError> {
-    let answer = get
+    let result = get
         .read::<session::List>(&SessionRequest::default())
         .await?;
-    let mut left = HashMap::new();
+    let mut time_left = HashMap::new();
     if get.context.consistency != Consistency::Stale {
-        left = get.app.api.time_left(&get.context, "").await;
+        time_left = get.app.api.time_left(&get.context, "").await;
     }
     let encode = move |rows: RowIter<'_, session::List>| {
         let rows = rows.map(|row| SessionRecord {
-            expires_in: nanoseconds(left.get(&*row.id).copied()),
+            expires_in: nanoseconds(time_left.get(&*row.id).copied()),
             ..row
         });
         json::list(rows).map(json::body_response)
     };
-    get.respond(answer, encode)
+    get.respond(result, encode)
         .await
         .map(reply::without_consistency)
 }

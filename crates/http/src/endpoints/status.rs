@@ -5,7 +5,7 @@ use axum::extract::State;
 use herald_api::Lookup;
 use herald_api::methods::status::{Leader, Peers};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
 use crate::json::Json;
@@ -17,16 +17,16 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         // `GET /v1/status/leader?dc`: Returns the leader's address, or an empty string if there is
         // none.
         // Answer: string.
-        .read("/v1/status/leader", at_server::<Leader>)
+        .read("/v1/status/leader", lookup_in_datacenter::<Leader>)
         // `GET /v1/status/peers?dc`: Lists the addresses of the servers.
         // Answer: list of string.
-        .read("/v1/status/peers", at_server::<Peers>)
+        .read("/v1/status/peers", lookup_in_datacenter::<Peers>)
 }
 
 /// Serves a lookup on a server of the requested datacenter.
-async fn at_server<M: Lookup>(
-    State(app): State<Shared>,
+async fn lookup_in_datacenter<M: Lookup>(
+    State(app): State<SharedApp>,
     Context(context): Context,
 ) -> Result<Json<M::Reply>, ApiError> {
-    Ok(Json(app.api.look_up::<M>(&context).await?))
+    Ok(Json(app.api.lookup::<M>(&context).await?))
 }

@@ -7,20 +7,20 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Serialize;
 
+use herald_api::encode_limiter::TYPICAL_ROW_BYTES;
 use herald_api::methods::kv::validate_size;
 use herald_api::methods::txn::{
-    Apply, ReadOnly, TxnOperation, TxnReply, TxnRequest, without_results,
+    Apply, ReadOnly, TxnOperation, TxnReply, TxnRequest, results_unavailable,
 };
-use herald_api::turns::ROW_OCTETS;
 use herald_api::wire::Encoded;
 use herald_api::{MethodError, Write as _};
 use herald_base::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
 use herald_types::Consistency;
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{ApiBody, Octets, read_body};
+use crate::extract::{ApiBody, RawBody, read_body};
 use crate::routes::Routes;
 use crate::server::response_budget::OverBudget;
 use crate::{json, reply};
@@ -38,11 +38,11 @@ impl ApiBody for TxnBody {
     const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(fields.get("Ops"));
 }
 
-fn read_operations(octets: &[u8]) -> Result<TxnBody, Problem> {
-    let node = document::json::parse_body(octets)?;
+fn read_operations(bytes: &[u8]) -> Result<TxnBody, Problem> {
+    let node = document::json::parse_body(bytes)?;
     let value = Value::Object(vec![Entry {
         key: "Ops".to_owned(),
-        place: node.place.clone(),
+        location: node.location.clone(),
         node,
         replaces: None,
     }]);
@@ -65,12 +65,15 @@ fn read_operations(octets: &[u8]) -> Result<TxnBody, Problem> {
 /// 413: the body or a value is too large, or there are too many operations. 429: the store is full.
 /// 500: there is no leader.
 async fn transact(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
-    Octets(body): Octets,
+    RawBody(body): RawBody,
 ) -> Result<Response, ApiError> {
     let TxnBody(operations) = read_operations(&body).map_err(|problem| {
-        ApiError::bad_request(format!("Failed to parse body: {}", problem.in_body()))
+        ApiError::bad_request(format!(
+            "Failed to parse body: {}",
+            problem.to_http_message()
+        ))
     })?;
     // The server validates this too, but a client agent could not tell that rejection from other
     // errors.
@@ -93,13 +96,13 @@ async fn transact(
         request.options.require_consistent = context.consistency == Consistency::Consistent;
         app.api.write(&context, ReadOnly::new(request)?).await?
     };
-    let rows = reply.0.len().div_ceil(ROW_OCTETS);
+    let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
     // If encoding is rejected, the error must not prompt the client to repeat the transaction.
     let responded = app
-        .turns
-        .run_for(rows, move || respond(&reply, writes))
+        .encode_limiter
+        .run_sized(rows, move || respond(&reply, writes))
         .await;
-    responded.map_err(|error| without_results(writes, &error.to_string()))?
+    responded.map_err(|error| results_unavailable(writes, &error.to_string()))?
 }
 
 /// The response to a read-only transaction, with freshness metadata.
@@ -129,15 +132,15 @@ fn respond(reply: &Encoded, writes: bool) -> Result<Response, ApiError> {
             consistency_level: "",
         })?);
         let last_contact = Duration::from_nanos(reply.last_contact.unsigned_abs());
-        reply::mark_freshness(response.headers_mut(), reply.known_leader, last_contact);
+        reply::set_freshness_headers(response.headers_mut(), reply.known_leader, last_contact);
     }
     if reply.errors.is_some_and(|errors| !errors.is_empty()) {
         *response.status_mut() = StatusCode::CONFLICT;
     } else {
         response.extensions_mut().insert(if writes {
-            OverBudget(|reason| without_results(true, reason).into())
+            OverBudget(|reason| results_unavailable(true, reason).into())
         } else {
-            OverBudget(|reason| without_results(false, reason).into())
+            OverBudget(|reason| results_unavailable(false, reason).into())
         });
     }
     Ok(response)

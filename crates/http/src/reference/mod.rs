@@ -12,7 +12,7 @@ use itertools::Itertools as _;
 use serde_json::{Value as Json, json};
 
 use herald_api::wire::schema::Named;
-use herald_base::document::page::{assert_file, assert_parts, table};
+use herald_base::document::page::{assert_file, assert_sections, table};
 use herald_types::duration;
 
 use self::operation::Operation;
@@ -54,7 +54,7 @@ const READ_ERRORS: &str = "\
 503: too many large responses are being encoded.";
 
 #[test]
-fn every_route_is_described_and_nothing_else() {
+fn documented_operations_match_routes() {
     let routes = GROUPS
         .iter()
         .flat_map(|(add, _)| add(Routes::default()).listed);
@@ -70,8 +70,11 @@ fn every_route_is_described_and_nothing_else() {
         format!("{} {}{tail}{}", it.method, it.prefix, it.suffix)
     });
     let described: BTreeSet<_> = described.collect();
-    let odd = served.symmetric_difference(&described).collect_vec();
-    assert!(odd.is_empty(), "only routed or only described: {odd:?}");
+    let mismatched = served.symmetric_difference(&described).collect_vec();
+    assert!(
+        mismatched.is_empty(),
+        "only routed or only described: {mismatched:?}"
+    );
 }
 
 #[test]
@@ -81,8 +84,9 @@ fn the_openapi_reference_is_current() {
     for operation in Operation::all() {
         paths[operation.path()][operation.method.to_lowercase()] = describe(&operation, &named);
     }
-    let parameters = pairs(PARAMETERS).map(|(name, meaning)| (name, parameter(name, meaning)));
-    let headers = pairs(READ_HEADERS).map(|(name, meaning)| (name, header(meaning)));
+    let parameters =
+        pairs(PARAMETERS).map(|(name, description)| (name, parameter(name, description)));
+    let headers = pairs(READ_HEADERS).map(|(name, description)| (name, header(description)));
     let document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -103,7 +107,8 @@ fn the_openapi_reference_is_current() {
 
 #[test]
 fn the_http_reference_is_current() {
-    let rows = |text| pairs(text).map(|(name, meaning)| [format!("`{name}`"), meaning.into()]);
+    let rows =
+        |text| pairs(text).map(|(name, description)| [format!("`{name}`"), description.into()]);
     let operations = Operation::all().into_iter().map(|it| {
         let path = format!("`{}`", it.path());
         [it.method, path, it.summary]
@@ -120,7 +125,7 @@ fn the_http_reference_is_current() {
         ("headers", table(["header", "meaning"], rows(READ_HEADERS))),
         ("limits", limits(&Config::default())),
     ];
-    assert_parts("http.md", &parts);
+    assert_sections("http.md", &parts);
 }
 
 fn limits(config: &Config) -> String {
@@ -128,12 +133,12 @@ fn limits(config: &Config) -> String {
     let rows = [
         (
             "request body size, in bytes",
-            count(config.body_octets_max),
+            count(config.max_body_bytes),
             413,
         ),
         (
             "bytes of all request bodies in memory",
-            count(config.bodies_octets_max),
+            count(config.max_total_body_bytes),
             503,
         ),
         (
@@ -141,29 +146,25 @@ fn limits(config: &Config) -> String {
             count(config.max_response_bytes),
             503,
         ),
-        (
-            "header size, in bytes",
-            count(config.header_octets_max),
-            431,
-        ),
-        ("header fields", count(config.header_fields_max), 431),
+        ("header size, in bytes", count(config.max_header_bytes), 431),
+        ("header fields", count(config.max_header_fields), 431),
         (
             "time for a header to arrive",
-            time(config.header_deadline),
+            time(config.header_timeout),
             408,
         ),
-        ("time for a body to arrive", time(config.body_deadline), 408),
+        ("time for a body to arrive", time(config.body_timeout), 408),
         (
             "connections per client address",
-            count(config.client_connections_max.remote),
+            count(config.max_connections_per_client.remote),
             429,
         ),
         (
             "connections per loopback address",
-            count(config.client_connections_max.loopback),
+            count(config.max_connections_per_client.loopback),
             429,
         ),
-        ("total connections", count(config.connections_max), 503),
+        ("total connections", count(config.max_connections), 503),
     ];
     let rows = rows.map(|(what, limit, status)| [what.into(), limit, status.to_string()]);
     table(["what", "limit", "status when exceeded"], rows)
@@ -194,17 +195,24 @@ fn parameters(operation: &Operation) -> Vec<Json> {
         |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
     );
     let own = items(operation).filter(|(name, _)| !is_header(name));
-    let of_reads = READ_PARAMETERS
+    let read_parameters = READ_PARAMETERS
         .into_iter()
         .filter(|_| operation.reads_state);
-    let shared = operation.shared.iter().map(String::as_str).chain(of_reads);
-    let is_json = operation.answer.as_ref().is_some_and(|kind| kind != "text");
+    let shared = operation
+        .shared
+        .iter()
+        .map(String::as_str)
+        .chain(read_parameters);
+    let is_json = operation
+        .response
+        .as_ref()
+        .is_some_and(|kind| kind != "text");
     let shared = shared.chain(is_json.then_some("pretty")).map(|name| {
         let is_known = pairs(PARAMETERS).any(|(known, _)| known == name);
         assert!(is_known, "{name} is not among the shared parameters");
         json!({"$ref": format!("#/components/parameters/{name}")})
     });
-    let own = own.map(|(name, meaning)| parameter(name, meaning));
+    let own = own.map(|(name, description)| parameter(name, description));
     variable.chain(own).chain(shared).collect()
 }
 
@@ -213,11 +221,11 @@ fn responses(operation: &Operation, named: &Named) -> Json {
         "200": {"description": "Success."},
         "default": {"description": "An error.", "content": schemas::content("text", named)},
     });
-    if let Some(kind) = &operation.answer {
+    if let Some(kind) = &operation.response {
         responses["200"]["content"] = schemas::content(kind, named);
     }
-    for (name, meaning) in items(operation).filter(|(name, _)| is_header(name)) {
-        responses["200"]["headers"][name.trim_matches('`')] = header(meaning);
+    for (name, description) in items(operation).filter(|(name, _)| is_header(name)) {
+        responses["200"]["headers"][name.trim_matches('`')] = header(description);
     }
     if operation.reads_state {
         for (name, _) in pairs(READ_HEADERS) {
@@ -235,19 +243,19 @@ fn responses(operation: &Operation, named: &Named) -> Json {
 }
 
 /// Describes a query parameter, whose name may be followed by `(required)`.
-fn parameter(label: &str, meaning: &str) -> Json {
+fn parameter(label: &str, description: &str) -> Json {
     let name = label.trim_end_matches(" (required)");
     json!({
         "name": name.trim_matches('`'),
         "in": "query",
-        "description": meaning,
+        "description": description,
         "required": name != label,
         "schema": {"type": "string"},
     })
 }
 
-fn header(meaning: &str) -> Json {
-    json!({"description": meaning, "schema": {"type": "string"}})
+fn header(description: &str) -> Json {
+    json!({"description": description, "schema": {"type": "string"}})
 }
 
 fn is_header(label: &str) -> bool {

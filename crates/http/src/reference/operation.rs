@@ -37,7 +37,7 @@ pub(super) struct Operation {
     /// Query parameters and headers specific to this operation, as written in the comment.
     pub(super) items: Vec<String>,
     pub(super) body: Option<String>,
-    pub(super) answer: Option<String>,
+    pub(super) response: Option<String>,
     /// Error status codes with their descriptions.
     pub(super) errors: Vec<(String, String)>,
     /// Whether the handler takes a `Get`, and so reads the replicated state.
@@ -101,7 +101,7 @@ impl Operation {
             match paragraph.split_once(' ') {
                 Some(("-", item)) => operation.items.push(item.to_owned()),
                 Some(("Body:", body)) => operation.body = kind(body),
-                Some(("Answer:", answer)) => operation.answer = kind(answer),
+                Some(("Answer:", answer)) => operation.response = kind(answer),
                 _ => operation.details.push(paragraph),
             }
         }

@@ -78,7 +78,9 @@ fn schema(kind: &str, named: &Named) -> Json {
 }
 
 fn body<T: ApiBody>() -> Json {
-    let mut schema = of_shape(&Shape::of(|it| document::read(it, T::DIALECT, T::READER)));
+    let mut schema = shape_schema(&Shape::infer(|it| {
+        document::read(it, T::DIALECT, T::READER)
+    }));
     schema["description"] = json!(match T::DIALECT {
         Dialect::StrictBody => "Field names are case-insensitive. Unknown fields are rejected.",
         _ => "Field names are case-insensitive. Unknown fields are ignored.",
@@ -86,13 +88,15 @@ fn body<T: ApiBody>() -> Json {
     schema
 }
 
-fn of_shape(shape: &Shape) -> Json {
+fn shape_schema(shape: &Shape) -> Json {
     match shape {
         Shape::Any | Shape::Unsupported => json!({}),
-        Shape::List(item) => list(&of_shape(item)),
-        Shape::Map(value) => map(&of_shape(value)),
+        Shape::List(item) => list(&shape_schema(item)),
+        Shape::Map(value) => map(&shape_schema(value)),
         Shape::Object(fields) => {
-            let fields = fields.iter().map(|(name, shape)| (*name, of_shape(shape)));
+            let fields = fields
+                .iter()
+                .map(|(name, shape)| (*name, shape_schema(shape)));
             json!({"type": "object", "properties": fields.collect::<Json>()})
         }
         Shape::Scalar(kind) => match kind.as_str() {

@@ -9,32 +9,32 @@ use axum::http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
 
-use super::counts::{Counts, Limit};
+use super::metrics::{HttpMetrics, Limit};
 use crate::error::ApiError;
 
 /// Maximum number of unread body bytes to discard after a handler returns.
-const REST_OCTETS_MAX: usize = 64 * 1024;
+const MAX_DISCARD_BYTES: usize = 64 * 1024;
 /// Maximum time to spend discarding them.
-const REST_DEADLINE: Duration = Duration::from_secs(1);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Size and time limits for one request body.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct BodyLimits {
     /// Maximum body size, in bytes.
-    pub(crate) octets_max: usize,
+    pub(crate) max_bytes: usize,
     /// Time allowed for the whole body to arrive.
-    pub(crate) deadline: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// Memory budget shared by all request bodies while they are read and decoded.
 #[derive(Debug)]
-pub(crate) struct Budget(Arc<Semaphore>);
+pub(crate) struct BodyBudget(Arc<Semaphore>);
 
-impl Budget {
+impl BodyBudget {
     /// Creates a budget of `max_bytes` bytes.
-    pub(crate) fn new(octets_max: usize) -> Self {
+    pub(crate) fn new(max_bytes: usize) -> Self {
         Self(Arc::new(Semaphore::new(
-            octets_max.min(Semaphore::MAX_PERMITS),
+            max_bytes.min(Semaphore::MAX_PERMITS),
         )))
     }
 }
@@ -45,18 +45,18 @@ impl Budget {
 /// 413: the declared length exceeds the limit.
 pub(crate) fn validate_length(
     headers: &HeaderMap,
-    Bounds { octets_max, .. }: Bounds,
-    counts: &Counts,
+    BodyLimits { max_bytes, .. }: BodyLimits,
+    metrics: &HttpMetrics,
 ) -> Result<(), ApiError> {
-    let announced = headers
+    let declared = headers
         .get(CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    let limit = u64::try_from(octets_max).unwrap_or(u64::MAX);
-    match announced.filter(|octets| *octets > limit) {
+    let limit = u64::try_from(max_bytes).unwrap_or(u64::MAX);
+    match declared.filter(|bytes| *bytes > limit) {
         None => Ok(()),
-        Some(octets) => {
-            counts.limit_hit(Limit::Body);
-            Err(too_large(&octets.to_string(), octets_max))
+        Some(bytes) => {
+            metrics.record_limit_hit(Limit::Body);
+            Err(too_large(&bytes.to_string(), max_bytes))
         }
     }
 }
@@ -68,94 +68,95 @@ pub(crate) fn validate_length(
 /// 400: the chunked encoding is malformed, or the client disconnected.
 pub(crate) async fn read(
     body: Body,
-    bounds: Bounds,
-    budget: &Budget,
-    counts: &Counts,
+    limits: BodyLimits,
+    budget: &BodyBudget,
+    metrics: &HttpMetrics,
 ) -> Result<Vec<u8>, ApiError> {
-    let collected = tokio::time::timeout(bounds.deadline, collect(body, bounds, budget, counts));
+    let collected = tokio::time::timeout(limits.timeout, collect(body, limits, budget, metrics));
     collected.await.unwrap_or_else(|_| {
-        counts.limit_hit(Limit::BodyTime);
-        let text = format!("request body did not arrive within {:?}", bounds.deadline);
-        Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text).close())
+        metrics.record_limit_hit(Limit::BodyTime);
+        let text = format!("request body did not arrive within {:?}", limits.timeout);
+        Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text).with_connection_close())
     })
 }
 
 /// Discards what a handler left unread of the body, so that the next request on the connection can
 /// be read. Returns whether the end was reached within the limits.
-pub(crate) async fn skip<B>(mut rest: B) -> bool
+pub(crate) async fn discard<B>(mut rest: B) -> bool
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
     if rest.is_end_stream() {
         return true;
     }
-    if rest.size_hint().lower() > REST_OCTETS_MAX as u64 {
+    if rest.size_hint().lower() > MAX_DISCARD_BYTES as u64 {
         return false;
     }
     let read = async {
-        let mut octets = 0;
+        let mut bytes = 0;
         while let Some(frame) = rest.frame().await {
             let Ok(frame) = frame else { return false };
-            octets += frame.data_ref().map_or(0, Bytes::len);
-            if octets > REST_OCTETS_MAX {
+            bytes += frame.data_ref().map_or(0, Bytes::len);
+            if bytes > MAX_DISCARD_BYTES {
                 return false;
             }
         }
         true
     };
-    let read = tokio::time::timeout(REST_DEADLINE, read).await;
+    let read = tokio::time::timeout(DISCARD_TIMEOUT, read).await;
     read.unwrap_or(false)
 }
 
 async fn collect(
     mut body: Body,
-    bounds: Bounds,
-    budget: &Budget,
-    counts: &Counts,
+    limits: BodyLimits,
+    budget: &BodyBudget,
+    metrics: &HttpMetrics,
 ) -> Result<Vec<u8>, ApiError> {
-    let mut octets = Vec::new();
-    let mut held = None;
+    let mut bytes = Vec::new();
+    let mut permit = None;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
-            ApiError::bad_request(format!("cannot read request body: {error}")).close()
+            ApiError::bad_request(format!("cannot read request body: {error}"))
+                .with_connection_close()
         })?;
         // Skip trailers.
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        if octets.len() + data.len() > bounds.octets_max {
-            counts.limit_hit(Limit::Body);
-            let found = format!("more than {}", bounds.octets_max);
-            return Err(too_large(&found, bounds.octets_max));
+        if bytes.len() + data.len() > limits.max_bytes {
+            metrics.record_limit_hit(Limit::Body);
+            let found = format!("more than {}", limits.max_bytes);
+            return Err(too_large(&found, limits.max_bytes));
         }
-        hold(&mut held, budget, data.len()).ok_or_else(|| {
-            counts.limit_hit(Limit::BodyMemory);
+        reserve(&mut permit, budget, data.len()).ok_or_else(|| {
+            metrics.record_limit_hit(Limit::BodyMemory);
             let text = "too many request bodies are being read, try again";
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
-                .retry()
-                .close()
+                .with_retry_after()
+                .with_connection_close()
         })?;
-        octets.extend_from_slice(&data);
+        bytes.extend_from_slice(&data);
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
-fn hold(
-    held: &mut Option<tokio::sync::OwnedSemaphorePermit>,
-    budget: &Budget,
-    octets: usize,
+fn reserve(
+    permit: &mut Option<tokio::sync::OwnedSemaphorePermit>,
+    budget: &BodyBudget,
+    bytes: usize,
 ) -> Option<()> {
-    let octets = u32::try_from(octets).ok()?;
-    let more = Arc::clone(&budget.0).try_acquire_many_owned(octets).ok()?;
-    match held {
-        Some(held) => held.merge(more),
-        None => *held = Some(more),
+    let bytes = u32::try_from(bytes).ok()?;
+    let more = Arc::clone(&budget.0).try_acquire_many_owned(bytes).ok()?;
+    match permit {
+        Some(permit) => permit.merge(more),
+        None => *permit = Some(more),
     }
     Some(())
 }
 
 /// Builds the 413 error in Consul's wording. Terraform splits its state when it sees `too large`.
-fn too_large(found: &str, octets_max: usize) -> ApiError {
-    let text = format!("Request body({found} bytes) too large, max size: {octets_max} bytes.");
-    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).close()
+fn too_large(found: &str, max_bytes: usize) -> ApiError {
+    let text = format!("Request body({found} bytes) too large, max size: {max_bytes} bytes.");
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).with_connection_close()
 }

@@ -13,19 +13,19 @@ use tokio::time::Sleep;
 
 use herald_base::clock;
 
-use super::counts::{Counts, Limit};
+use super::metrics::{HttpMetrics, Limit};
 
 /// Maximum number of bytes to read and discard before closing a connection.
-const LINGER_OCTETS_MAX: u64 = 16 * 1024 * 1024;
+const MAX_LINGER_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum time to spend discarding them.
-const LINGER: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to keep serving a request after EOF from the client. The client may only have
 /// half-closed (`shutdown`) and still need the result of its write, or it may be gone.
-const HALF_CLOSED: Duration = Duration::from_secs(5);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response to a client whose header timed out (RFC 9110 §15.5.9).
-const HEADER_LATE: &[u8] =
+const HEADER_TIMEOUT_RESPONSE: &[u8] =
     b"HTTP/1.1 408 Request Timeout\r\nContent-Type: text/plain; charset=utf-8\r\n\
     Connection: close\r\nContent-Length: 41\r\n\r\nrequest header did not arrive in its time";
 
@@ -45,14 +45,14 @@ impl Phase {
     }
 
     /// Marks a request as in flight until the guard, which is moved into its response, is dropped.
-    /// The body may still be arriving; see [`ReceivedBody`].
-    pub(crate) fn serve(self: &Arc<Self>) -> RequestGuard {
+    /// The body may still be arriving; see [`RequestBody`].
+    pub(crate) fn start_request(self: &Arc<Self>) -> RequestGuard {
         self.set(RECEIVING);
         RequestGuard(Arc::clone(self))
     }
 
     /// Records that the whole request has arrived.
-    fn received(&self) {
+    fn mark_received(&self) {
         if self.get() == RECEIVING {
             self.set(SERVING);
         }
@@ -81,17 +81,17 @@ impl Drop for RequestGuard {
 /// A request body that records when it has fully arrived. EOF before that point means the client
 /// aborted; EOF after it may be just a half-close.
 #[derive(Debug)]
-pub(crate) struct ReceivedBody<B> {
+pub(crate) struct RequestBody<B> {
     /// Never contended: the handler reads first, and the connection afterwards.
     body: Arc<Mutex<B>>,
     phase: Arc<Phase>,
 }
 
-impl<B: HttpBody> ReceivedBody<B> {
+impl<B: HttpBody> RequestBody<B> {
     /// Wraps `body` and reports its completion to `phase`.
     pub(crate) fn new(body: B, phase: Arc<Phase>) -> Self {
         if body.is_end_stream() {
-            phase.received();
+            phase.mark_received();
         }
         Self {
             body: Arc::new(Mutex::new(body)),
@@ -100,9 +100,9 @@ impl<B: HttpBody> ReceivedBody<B> {
     }
 }
 
-impl<B> ReceivedBody<B> {
+impl<B> RequestBody<B> {
     /// Returns a second handle to the body, for discarding what a handler leaves unread.
-    pub(crate) fn rest(&self) -> Self {
+    pub(crate) fn share(&self) -> Self {
         Self {
             body: Arc::clone(&self.body),
             phase: Arc::clone(&self.phase),
@@ -114,7 +114,7 @@ impl<B> ReceivedBody<B> {
     }
 }
 
-impl<B: HttpBody + Unpin> HttpBody for ReceivedBody<B> {
+impl<B: HttpBody + Unpin> HttpBody for RequestBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 
@@ -125,7 +125,7 @@ impl<B: HttpBody + Unpin> HttpBody for ReceivedBody<B> {
         let mut body = self.body();
         let frame = std::task::ready!(Pin::new(&mut *body).poll_frame(context));
         if frame.is_none() || body.is_end_stream() {
-            self.phase.received();
+            self.phase.mark_received();
         }
         Poll::Ready(frame)
     }
@@ -139,22 +139,22 @@ impl<B: HttpBody + Unpin> HttpBody for ReceivedBody<B> {
 
 /// A response body that keeps its request in flight until it has been sent.
 #[derive(Debug)]
-pub(crate) struct ServedBody {
+pub(crate) struct ResponseBody {
     body: Body,
-    _serving: RequestGuard,
+    _guard: RequestGuard,
 }
 
-impl ServedBody {
+impl ResponseBody {
     /// Wraps `body` so that the guard is dropped with it.
-    pub(crate) fn new(body: Body, serving: RequestGuard) -> Self {
+    pub(crate) fn new(body: Body, guard: RequestGuard) -> Self {
         Self {
             body,
-            _serving: serving,
+            _guard: guard,
         }
     }
 }
 
-impl HttpBody for ServedBody {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -174,7 +174,7 @@ impl HttpBody for ServedBody {
 
 /// The timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Deadlines {
+pub(crate) struct Timeouts {
     /// Time allowed between requests.
     pub(crate) idle: Duration,
     /// Time allowed for a whole header to arrive.
@@ -185,11 +185,11 @@ pub(crate) struct Deadlines {
 
 /// A stream that fails with `TimedOut` when one of its timeouts expires.
 #[derive(Debug)]
-pub(crate) struct DeadlineStream<S> {
+pub(crate) struct TimeoutStream<S> {
     stream: S,
     phase: Arc<Phase>,
-    deadlines: Deadlines,
-    counts: Counts,
+    timeouts: Timeouts,
+    metrics: HttpMetrics,
     /// The timer of a pending read, with the phase in which it was started.
     read_timer: Option<(u8, Pin<Box<Sleep>>)>,
     /// The timer of a pending write.
@@ -200,14 +200,19 @@ pub(crate) struct DeadlineStream<S> {
     expired: Option<Limit>,
 }
 
-impl<S> DeadlineStream<S> {
+impl<S> TimeoutStream<S> {
     /// Wraps `stream`. The HTTP server reports its progress through `phase`.
-    pub(crate) fn new(stream: S, phase: Arc<Phase>, deadlines: Deadlines, counts: Counts) -> Self {
+    pub(crate) fn new(
+        stream: S,
+        phase: Arc<Phase>,
+        timeouts: Timeouts,
+        metrics: HttpMetrics,
+    ) -> Self {
         Self {
             stream,
             phase,
-            deadlines,
-            counts,
+            timeouts,
+            metrics,
             read_timer: None,
             write_timer: None,
             half_closed: None,
@@ -216,21 +221,21 @@ impl<S> DeadlineStream<S> {
     }
 
     /// Sends a best-effort 408 response if the header timed out.
-    pub(crate) async fn explain(&mut self)
+    pub(crate) async fn send_timeout_response(&mut self)
     where
         S: AsyncWrite + Unpin,
     {
         if self.expired == Some(Limit::HeaderTime) {
-            let sent = self.stream.write_all(HEADER_LATE);
+            let sent = self.stream.write_all(HEADER_TIMEOUT_RESPONSE);
             // Best effort: the client may not be reading.
-            drop(tokio::time::timeout(LINGER, sent).await);
+            drop(tokio::time::timeout(LINGER_TIMEOUT, sent).await);
         }
     }
 
     /// Fails with `TimedOut`. The timeout is counted only once, however often the stream is polled.
     fn expire<T>(&mut self, limit: Limit) -> Poll<io::Result<T>> {
         if self.expired.replace(limit).is_none() {
-            self.counts.limit_hit(limit);
+            self.metrics.record_limit_hit(limit);
         }
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -238,9 +243,9 @@ impl<S> DeadlineStream<S> {
     /// Starts or polls the current phase's timer while a read is pending.
     fn check_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let phase = self.phase.get();
-        let (length, limit) = match phase {
-            IDLE => (self.deadlines.idle, Limit::IdleTime),
-            HEADER => (self.deadlines.header, Limit::HeaderTime),
+        let (duration, limit) = match phase {
+            IDLE => (self.timeouts.idle, Limit::IdleTime),
+            HEADER => (self.timeouts.header, Limit::HeaderTime),
             _ => {
                 self.read_timer = None;
                 return Poll::Pending;
@@ -249,7 +254,7 @@ impl<S> DeadlineStream<S> {
         // Restart only when the phase changes, so that a trickling client cannot extend its time.
         let timer = match &mut self.read_timer {
             Some((set_in, timer)) if *set_in == phase => timer,
-            timer => &mut timer.insert((phase, sleep(length))).1,
+            timer => &mut timer.insert((phase, sleep(duration))).1,
         };
         std::task::ready!(timer.as_mut().poll(context));
         self.expire(limit)
@@ -274,18 +279,18 @@ impl<S> DeadlineStream<S> {
             self.write_timer = None;
             return result;
         }
-        let length = self.deadlines.write;
-        let timer = self.write_timer.get_or_insert_with(|| sleep(length));
+        let duration = self.timeouts.write;
+        let timer = self.write_timer.get_or_insert_with(|| sleep(duration));
         std::task::ready!(timer.as_mut().poll(context));
         self.expire(Limit::WriteTime)
     }
 }
 
-fn sleep(length: Duration) -> Pin<Box<Sleep>> {
-    Box::pin(tokio::time::sleep_until(clock::now() + length))
+fn sleep(duration: Duration) -> Pin<Box<Sleep>> {
+    Box::pin(tokio::time::sleep_until(clock::now() + duration))
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for DeadlineStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -303,7 +308,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for DeadlineStream<S> {
                     && buffer.filled().len() == before
                     && buffer.remaining() > 0 =>
             {
-                self.half_closed = Some(sleep(HALF_CLOSED));
+                self.half_closed = Some(sleep(HALF_CLOSE_TIMEOUT));
                 self.check_half_closed(context)
             }
             ready @ Poll::Ready(_) => {
@@ -317,13 +322,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for DeadlineStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for DeadlineStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        octets: &[u8],
+        bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.stream).poll_write(context, octets);
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.check_write(context, result)
     }
     fn poll_write_vectored(
@@ -352,11 +357,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DeadlineStream<S> {
 pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let rest = async {
         stream.shutdown().await?;
-        let mut rest = stream.take(LINGER_OCTETS_MAX);
+        let mut rest = stream.take(MAX_LINGER_BYTES);
         tokio::io::copy(&mut rest, &mut tokio::io::sink()).await
     };
     // There is no way to know whether the client read the response, so ignore the result.
-    drop(tokio::time::timeout(LINGER, rest).await);
+    drop(tokio::time::timeout(LINGER_TIMEOUT, rest).await);
 }
 
 #[cfg(test)]
@@ -367,99 +372,99 @@ mod tests {
 
     use super::*;
 
-    const DEADLINES: Deadlines = Deadlines {
+    const TIMEOUTS: Timeouts = Timeouts {
         idle: Duration::from_secs(100),
         header: Duration::from_secs(10),
         write: Duration::from_secs(30),
     };
 
-    fn guarded() -> (
-        DeadlineStream<tokio::io::DuplexStream>,
+    fn connect() -> (
+        TimeoutStream<tokio::io::DuplexStream>,
         tokio::io::DuplexStream,
         Arc<Phase>,
     ) {
         let (server, client) = duplex(64);
         let phase = Arc::new(Phase::new());
-        let counts = Counts::new(&Metrics::new());
+        let metrics = HttpMetrics::new(&Metrics::new());
         (
-            DeadlineStream::new(server, Arc::clone(&phase), DEADLINES, counts),
+            TimeoutStream::new(server, Arc::clone(&phase), TIMEOUTS, metrics),
             client,
             phase,
         )
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_header_has_a_deadline_however_it_drips() {
-        let (mut server, mut client, _phase) = guarded();
-        let begin = clock::now();
-        let drip = async {
+    async fn trickled_header_times_out() {
+        let (mut server, mut client, _phase) = connect();
+        let start = clock::now();
+        let trickle = async {
             while client.write_all(b"a").await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(3)).await;
             }
         };
         let read = async {
-            let mut octets = Vec::new();
-            server.read_to_end(&mut octets).await
+            let mut bytes = Vec::new();
+            server.read_to_end(&mut bytes).await
         };
-        let result = tokio::select! { result = read => result, () = drip => Ok(0) };
+        let result = tokio::select! { result = read => result, () = trickle => Ok(0) };
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(begin.elapsed().as_secs(), 10);
+        assert_eq!(start.elapsed().as_secs(), 10);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn serving_has_no_read_deadline_and_idling_a_longer_one() {
-        let (mut server, _client, phase) = guarded();
-        let serving = phase.serve();
-        let mut octet = [0];
-        let waiting = tokio::time::timeout(Duration::from_secs(900), server.read(&mut octet));
+    async fn read_times_out_when_idle_but_not_while_serving() {
+        let (mut server, _client, phase) = connect();
+        let guard = phase.start_request();
+        let mut byte = [0];
+        let waiting = tokio::time::timeout(Duration::from_secs(900), server.read(&mut byte));
         assert!(waiting.await.is_err());
-        drop(serving);
-        let begin = clock::now();
-        let error = server.read(&mut octet).await.unwrap_err();
+        drop(guard);
+        let start = clock::now();
+        let error = server.read(&mut byte).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert_eq!(begin.elapsed().as_secs(), 100);
+        assert_eq!(start.elapsed().as_secs(), 100);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_has_closed_its_half_is_still_served_for_a_while() {
-        let mut octet = [0];
-        let (mut server, mut client, phase) = guarded();
-        let receiving = phase.serve();
+    async fn half_closed_client_is_served_until_timeout() {
+        let mut byte = [0];
+        let (mut server, mut client, phase) = connect();
+        let receiving = phase.start_request();
         client.shutdown().await.unwrap();
         // A client that closes in the middle of its request gets no grace period.
-        assert_eq!(server.read(&mut octet).await.unwrap(), 0);
+        assert_eq!(server.read(&mut byte).await.unwrap(), 0);
         drop(receiving);
 
-        let (mut server, mut client, phase) = guarded();
-        let serving = phase.serve();
-        phase.received();
+        let (mut server, mut client, phase) = connect();
+        let guard = phase.start_request();
+        phase.mark_received();
         client.shutdown().await.unwrap();
-        let early = tokio::time::timeout(Duration::from_secs(4), server.read(&mut octet)).await;
+        let early = tokio::time::timeout(Duration::from_secs(4), server.read(&mut byte)).await;
         assert!(
             early.is_err(),
             "EOF is held back while a request is being served"
         );
         server.write_all(b"answer").await.unwrap();
-        drop(serving);
-        assert_eq!(server.read(&mut octet).await.unwrap(), 0);
+        drop(guard);
+        assert_eq!(server.read(&mut byte).await.unwrap(), 0);
 
-        let (mut server, mut client, phase) = guarded();
-        let _serving = phase.serve();
-        phase.received();
+        let (mut server, mut client, phase) = connect();
+        let _serving = phase.start_request();
+        phase.mark_received();
         client.shutdown().await.unwrap();
-        let begin = clock::now();
-        assert_eq!(server.read(&mut octet).await.unwrap(), 0);
-        assert_eq!(begin.elapsed().as_secs(), 5);
+        let start = clock::now();
+        assert_eq!(server.read(&mut byte).await.unwrap(), 0);
+        assert_eq!(start.elapsed().as_secs(), 5);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_header_is_answered_408() {
-        let (mut server, client, _phase) = guarded();
+    async fn header_timeout_sends_408() {
+        let (mut server, client, _phase) = connect();
         assert!(server.read(&mut [0]).await.is_err());
-        let (mut told, mut text) = (client, String::new());
-        let read = async { told.read_to_string(&mut text).await };
+        let (mut reader, mut text) = (client, String::new());
+        let read = async { reader.read_to_string(&mut text).await };
         let say = async {
-            server.explain().await;
+            server.send_timeout_response().await;
             drop(server);
         };
         let (read, ()) = tokio::join!(read, say);
@@ -473,8 +478,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_reads_nothing_is_cut_off() {
-        let (mut server, _client, _phase) = guarded();
+    async fn write_times_out_when_client_does_not_read() {
+        let (mut server, _client, _phase) = connect();
         let error = server.write_all(&[0; 1000]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }

@@ -11,12 +11,12 @@ use axum::http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{Method, Request, StatusCode, Uri, Version};
 
-use super::machine_names::MachineNames;
+use super::local_hostnames::LocalHostnames;
 use crate::error::ApiError;
-use crate::query::cut;
+use crate::query::quote_truncated;
 
 /// The relation between a page's site and the target of its request (Fetch Metadata §2.3).
-const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Domains that public DNS does not serve: `.localhost` (RFC 6761 §6.3) and those under which
 /// container runtimes name their host.
@@ -31,18 +31,18 @@ const LOCAL_SUFFIXES: [&str; 6] = [
 
 /// Decides which host names and origins clients may use with this agent.
 #[derive(Debug)]
-pub(crate) struct Hosts {
+pub(crate) struct HostPolicy {
     /// `http_config.allowed_hosts`, in lower case.
     allowed: Vec<String>,
-    machine: MachineNames,
+    local_names: LocalHostnames,
 }
 
-impl Hosts {
+impl HostPolicy {
     /// Allows this machine's own names and the names in `allowed`, which must be in lower case.
     pub(crate) fn new(allowed: Vec<String>) -> Self {
         Self {
             allowed,
-            machine: MachineNames::default(),
+            local_names: LocalHostnames::default(),
         }
     }
 
@@ -53,37 +53,37 @@ impl Hosts {
     /// 403: an untrusted name was used on a loopback address, or a page of another site sent a
     /// write.
     pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> Result<(), ApiError> {
-        let host = named_host(request)?;
+        let host = request_host(request)?;
         if let Some(host) = host.as_ref().map(Authority::host)
             && local.to_canonical().is_loopback()
-            && !self.is_own(host)
+            && !self.is_trusted(host)
         {
             let text = format!(
                 "host {} is not served on a loopback address: use localhost, or add it to \
                  http_config.allowed_hosts",
-                cut(host)
+                quote_truncated(host)
             );
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));
         }
-        self.validate_page(request, host.as_ref())
+        self.validate_origin(request, host.as_ref())
     }
 
     /// Returns whether `host` is safe from DNS rebinding.
-    fn is_own(&self, host: &str) -> bool {
+    fn is_trusted(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
         if bare.unwrap_or(host).parse::<IpAddr>().is_ok() {
             return true;
         }
-        let name = plain(host);
+        let name = normalize(host);
         name == "localhost"
             || LOCAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || self.allowed.contains(&name)
-            || self.machine.has(&name)
+            || self.local_names.contains(&name)
     }
 
     /// Rejects cross-site writes. Reads are allowed, because browsers hide the response from the
     /// page. Clients other than browsers send no origin headers and always pass.
-    fn validate_page<B>(
+    fn validate_origin<B>(
         &self,
         request: &Request<B>,
         host: Option<&Authority>,
@@ -92,8 +92,8 @@ impl Hosts {
             return Ok(());
         }
         let headers = request.headers();
-        if headers.contains_key(SITE) {
-            let mut sites = headers.get_all(SITE).iter();
+        if headers.contains_key(SEC_FETCH_SITE) {
+            let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
             if sites.all(|site| site == "same-origin" || site == "none") {
                 return Ok(());
             }
@@ -108,7 +108,7 @@ impl Hosts {
                 StatusCode::FORBIDDEN,
                 format!(
                     "a web page of {} may only read, unless http_config.allowed_hosts has its host",
-                    cut(&String::from_utf8_lossy(origin.as_bytes()))
+                    quote_truncated(&String::from_utf8_lossy(origin.as_bytes()))
                 ),
             )),
         }
@@ -121,12 +121,12 @@ impl Hosts {
         let Some(page) = origin.and_then(Uri::authority) else {
             return false; // "null": an opaque origin.
         };
-        host == Some(page) || self.allowed.contains(&plain(page.host()))
+        host == Some(page) || self.allowed.contains(&normalize(page.host()))
     }
 }
 
 /// Lowercases a host name and strips its trailing dot.
-fn plain(host: &str) -> String {
+fn normalize(host: &str) -> String {
     let name = host.strip_suffix('.').unwrap_or(host);
     name.to_ascii_lowercase()
 }
@@ -135,7 +135,7 @@ fn plain(host: &str) -> String {
 ///
 /// # Errors
 /// 400: the `Host` header is missing, repeated or malformed.
-fn named_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
+fn request_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
     let mut fields = request.headers().get_all(HOST).iter();
     let field = match (fields.next(), fields.next()) {
         (None, _) if request.version() < Version::HTTP_11 => return Ok(None),
@@ -160,8 +160,8 @@ mod tests {
 
     const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
 
-    fn hosts() -> Hosts {
-        Hosts::new(vec!["consul.example.com".to_owned()])
+    fn hosts() -> HostPolicy {
+        HostPolicy::new(vec!["consul.example.com".to_owned()])
     }
 
     fn status(local: [u8; 4], target: &str, fields: &[&str]) -> u16 {
@@ -169,25 +169,25 @@ mod tests {
         for host in fields {
             request = request.header(HOST, *host);
         }
-        answer(&request.body(()).unwrap(), local)
+        check_status(&request.body(()).unwrap(), local)
     }
 
-    fn answer(request: &Request<()>, local: [u8; 4]) -> u16 {
+    fn check_status(request: &Request<()>, local: [u8; 4]) -> u16 {
         let checked = hosts().check(request, local.into());
         checked.map_or_else(|error| error.status().as_u16(), |()| 200)
     }
 
     /// Returns the status for a request to `10.0.0.1:8500` with these headers.
-    fn sent(method: Method, fields: &[(&str, &str)]) -> u16 {
+    fn status_with_headers(method: Method, fields: &[(&str, &str)]) -> u16 {
         let mut request = Request::builder().method(method).uri("/v1/agent/leave");
         for (name, value) in [("Host", "10.0.0.1:8500")].iter().chain(fields) {
             request = request.header(*name, *value);
         }
-        answer(&request.body(()).unwrap(), [10, 0, 0, 1])
+        check_status(&request.body(()).unwrap(), [10, 0, 0, 1])
     }
 
     #[test]
-    fn names_that_others_can_lead_to_loopback_are_refused_there() {
+    fn rebindable_names_are_rejected_on_loopback() {
         for host in [
             "evil.example",
             "evil.example:8500",
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_own_names_and_allowed_ones_are_served_on_loopback() {
+    fn ip_addresses_and_trusted_names_are_allowed_on_loopback() {
         let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
         for host in [
             "",
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_sites_may_only_read() {
+    fn cross_site_pages_may_only_read() {
         let evil = ("Origin", "http://evil.example");
         for fields in [
             &[("Sec-Fetch-Site", "cross-site")][..],
@@ -245,15 +245,15 @@ mod tests {
             &[("Origin", "http://10.0.0.1:8500"), evil],
         ] {
             for method in [Method::PUT, Method::POST, Method::DELETE, Method::OPTIONS] {
-                assert_eq!(sent(method, fields), 403, "{fields:?}");
+                assert_eq!(status_with_headers(method, fields), 403, "{fields:?}");
             }
-            assert_eq!(sent(Method::GET, fields), 200, "{fields:?}");
-            assert_eq!(sent(Method::HEAD, fields), 200, "{fields:?}");
+            assert_eq!(status_with_headers(Method::GET, fields), 200, "{fields:?}");
+            assert_eq!(status_with_headers(Method::HEAD, fields), 200, "{fields:?}");
         }
     }
 
     #[test]
-    fn own_pages_and_programs_may_write() {
+    fn same_origin_pages_and_non_browsers_may_write() {
         for fields in [
             &[][..],
             &[
@@ -264,7 +264,7 @@ mod tests {
             &[("Origin", "http://10.0.0.1:8500")],
             &[("Origin", "https://consul.example.com")],
         ] {
-            assert_eq!(sent(Method::PUT, fields), 200, "{fields:?}");
+            assert_eq!(status_with_headers(Method::PUT, fields), 200, "{fields:?}");
         }
     }
 
@@ -272,18 +272,18 @@ mod tests {
         use super::*;
 
         #[test]
-        fn a_request_names_exactly_one_host() {
+        fn request_needs_exactly_one_valid_host() {
             assert_eq!(status(LOOPBACK, "/", &[]), 400);
             assert_eq!(status(LOOPBACK, "/", &["a", "a"]), 400);
             assert_eq!(status(LOOPBACK, "/", &["a b"]), 400);
             assert_eq!(status([10, 0, 0, 1], "/", &["<a>"]), 400);
             let mut old = Request::new(());
             *old.version_mut() = Version::HTTP_10;
-            assert_eq!(answer(&old, LOOPBACK), 200);
+            assert_eq!(check_status(&old, LOOPBACK), 200);
         }
 
         #[test]
-        fn the_host_of_an_absolute_target_goes_first() {
+        fn absolute_target_overrides_host_header() {
             assert_eq!(
                 status(LOOPBACK, "http://localhost/", &["evil.example"]),
                 200

@@ -17,19 +17,19 @@ use herald_client::http::HttpClient;
 /// Maximum number of connections queued for serving. Further callers wait, up to their timeout.
 const BACKLOG: usize = 32;
 /// Timeout for one request, on top of a blocking query's wait time.
-const LIMIT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves `router` until the tasks stop, and returns a client for it.
 pub(crate) fn serve(router: Router, tasks: &Tasks) -> HttpClient {
-    let (pipes, mut arrivals) = mpsc::channel(BACKLOG);
+    let (pipes, mut incoming) = mpsc::channel(BACKLOG);
     let connections = tasks.clone();
     tasks.spawn(async move {
-        while let Some(pipe) = arrivals.recv().await {
+        while let Some(pipe) = incoming.recv().await {
             let service = TowerToHyperService::new(router.clone());
             let served = http1::Builder::new().serve_connection(TokioIo::new(pipe), service);
             // The client observes every failure itself.
             connections.spawn(async { drop(served.await) });
         }
     });
-    HttpClient::in_process(pipes, LIMIT)
+    HttpClient::in_process(pipes, REQUEST_TIMEOUT)
 }

@@ -2,10 +2,10 @@
 
 pub(crate) mod body;
 pub(crate) mod connection;
-pub(crate) mod counts;
 pub(crate) mod host;
 pub(crate) mod in_process;
-pub(crate) mod machine_names;
+pub(crate) mod local_hostnames;
+pub(crate) mod metrics;
 pub(crate) mod path;
 pub(crate) mod response_budget;
 
@@ -32,27 +32,27 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use herald_base::activation::Sockets;
-use herald_base::conn_limit::{self as clients, Clients, Full};
+use herald_base::activation::InheritedSockets;
+use herald_base::conn_limit::{self as clients, ConnectionLimiter, LimitReached};
 use herald_base::log::OncePerAddress;
 use herald_base::task::Tasks;
 
-use self::connection::{DeadlineStream, Deadlines, Phase, ReceivedBody, ServedBody, linger};
-use self::counts::{Counts, Limit};
-use self::host::Hosts;
-use self::path::{KEYS, clean, escape_html};
+use self::connection::{Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger};
+use self::host::HostPolicy;
+use self::metrics::{HttpMetrics, Limit};
+use self::path::{KV_PREFIX, clean, escape_html};
 use self::response_budget::{OverBudget, ResponseBudget};
 use super::error::ApiError;
-use super::extract::Client;
+use super::extract::ClientAddr;
 use super::{Config, StartError};
 
 /// Delay after a failed accept, which usually means the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum number of rejected connections kept open to deliver their error. Further ones are closed
 /// immediately.
-const REFUSALS_MAX: usize = 256;
+const MAX_PENDING_REJECTIONS: usize = 256;
 /// Smallest buffer that hyper accepts.
-const BUFFER_OCTETS_MIN: usize = 8_192;
+const MIN_BUFFER_BYTES: usize = 8_192;
 
 /// Binds every address.
 ///
@@ -60,12 +60,12 @@ const BUFFER_OCTETS_MIN: usize = 8_192;
 /// Fails at the first address that cannot be bound, and releases the others.
 pub(crate) async fn listen(
     addresses: &[SocketAddr],
-    sockets: &Sockets,
+    sockets: &InheritedSockets,
 ) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
         let error = |source| StartError::Listen { address, source };
-        let listener = match sockets.listener(address) {
+        let listener = match sockets.take_tcp(address) {
             Some(listener) => listener
                 .set_nonblocking(true)
                 .and_then(|()| TcpListener::from_std(listener)),
@@ -83,24 +83,26 @@ pub(crate) async fn listen(
 /// Accepts connections until the tasks stop.
 pub(crate) fn serve(
     config: Config,
-    clients: Arc<Clients>,
+    clients: Arc<ConnectionLimiter>,
     listeners: Vec<(SocketAddr, TcpListener)>,
     router: Router,
-    counts: Counts,
+    metrics: HttpMetrics,
     tasks: &Tasks,
 ) {
     let server = Arc::new(Server {
         clients,
-        refusals: Arc::new(Semaphore::new(
-            REFUSALS_MAX.min(config.connections_max / 4).max(1),
+        rejection_permits: Arc::new(Semaphore::new(
+            MAX_PENDING_REJECTIONS
+                .min(config.max_connections / 4)
+                .max(1),
         )),
-        refusal_log: OncePerAddress::default(),
-        responses: ResponseBudget::new(config.max_response_bytes),
+        rejection_log: OncePerAddress::default(),
+        response_budget: ResponseBudget::new(config.max_response_bytes),
         router,
-        counts,
+        metrics,
         tasks: tasks.clone(),
         stopping: tasks.stopping(),
-        hosts: Hosts::new(config.allowed_hosts.clone()),
+        host_policy: HostPolicy::new(config.allowed_hosts.clone()),
         config,
     });
     for (_, listener) in listeners {
@@ -111,13 +113,13 @@ pub(crate) fn serve(
 
 struct Server {
     config: Config,
-    hosts: Hosts,
+    host_policy: HostPolicy,
     router: Router,
-    counts: Counts,
-    clients: Arc<Clients>,
-    refusals: Arc<Semaphore>,
-    refusal_log: OncePerAddress,
-    responses: ResponseBudget,
+    metrics: HttpMetrics,
+    clients: Arc<ConnectionLimiter>,
+    rejection_permits: Arc<Semaphore>,
+    rejection_log: OncePerAddress,
+    response_budget: ResponseBudget,
     tasks: Tasks,
     stopping: CancellationToken,
 }
@@ -129,33 +131,33 @@ impl Server {
                 Ok((stream, client)) => self.admit(stream, client),
                 Err(error) => {
                     tracing::warn!("http cannot accept a connection: {error}");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
     }
 
     fn admit(self: &Arc<Self>, stream: TcpStream, client: SocketAddr) {
-        self.counts.accepted();
-        match self.clients.enter(client.ip()) {
+        self.metrics.record_accepted();
+        match self.clients.try_acquire(client.ip()) {
             Ok(place) => {
-                let place = Place {
+                let place = OpenConnection {
                     server: Arc::clone(self),
-                    _place: place,
+                    _permit: place,
                 };
-                self.counts.open.inc();
+                self.metrics.open_connections.inc();
                 // The connection handles shutdown itself, so that a response in flight is still
                 // sent.
                 self.tasks.spawn_draining(place.run(stream, client));
             }
-            Err(Full::All) => self.refuse(stream, client.ip(), Limit::Connections),
-            Err(Full::Client) => self.refuse(stream, client.ip(), Limit::ClientConnections),
+            Err(LimitReached::All) => self.reject(stream, client.ip(), Limit::Connections),
+            Err(LimitReached::Client) => self.reject(stream, client.ip(), Limit::ClientConnections),
         }
     }
 
-    fn refuse(&self, mut stream: TcpStream, client: IpAddr, limit: Limit) {
-        self.counts.limit_hit(limit);
-        let (status, text, cure) = match limit {
+    fn reject(&self, mut stream: TcpStream, client: IpAddr, limit: Limit) {
+        self.metrics.record_limit_hit(limit);
+        let (status, text, hint) = match limit {
             Limit::ClientConnections => (
                 "429 Too Many Requests",
                 "too many connections from this address",
@@ -167,19 +169,19 @@ impl Server {
                 "the limit is lower where ulimit -n is low",
             ),
         };
-        if self.refusal_log.is_due(client) {
-            tracing::warn!(%client, "rejected an HTTP connection: {text}; {cure}");
+        if self.rejection_log.should_log(client) {
+            tracing::warn!(%client, "rejected an HTTP connection: {text}; {hint}");
         }
-        let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.rejection_permits).try_acquire_owned() else {
             return;
         };
-        let answer = format!(
+        let raw_response = format!(
             "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nRetry-After: 1\r\n\
              Connection: close\r\nContent-Length: {}\r\n\r\n{text}",
             text.len()
         );
         self.tasks.spawn(async move {
-            if stream.write_all(answer.as_bytes()).await.is_ok() {
+            if stream.write_all(raw_response.as_bytes()).await.is_ok() {
                 linger(stream).await;
             }
             drop(permit);
@@ -190,30 +192,30 @@ impl Server {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            // `DeadlineStream` enforces the real timeouts. This one only makes hyper read again
+            // `TimeoutStream` enforces the real timeouts. This one only makes hyper read again
             // after a response, which starts the stream's idle timer.
-            .header_read_timeout(self.config.idle_deadline + self.config.header_deadline)
-            .max_headers(self.config.header_fields_max)
-            .max_header_size(self.config.header_octets_max)
-            .max_buf_size(self.config.header_octets_max.max(BUFFER_OCTETS_MIN))
+            .header_read_timeout(self.config.idle_timeout + self.config.header_timeout)
+            .max_headers(self.config.max_header_fields)
+            .max_header_size(self.config.max_header_bytes)
+            .max_buf_size(self.config.max_header_bytes.max(MIN_BUFFER_BYTES))
             .title_case_headers(true);
         builder
     }
 }
 
 /// An open connection, holding its permit under the connection limits.
-struct Place {
+struct OpenConnection {
     server: Arc<Server>,
-    _place: clients::Place,
+    _permit: clients::ConnectionPermit,
 }
 
-impl Drop for Place {
+impl Drop for OpenConnection {
     fn drop(&mut self) {
-        self.server.counts.open.dec();
+        self.server.metrics.open_connections.dec();
     }
 }
 
-impl Place {
+impl OpenConnection {
     async fn run(self, stream: TcpStream, client: SocketAddr) {
         let server = &self.server;
         let Ok(local) = stream.local_addr() else {
@@ -222,24 +224,24 @@ impl Place {
         // A response must not wait for the client to acknowledge the previous one.
         drop(stream.set_nodelay(true));
         let phase = Arc::new(Phase::new());
-        let deadlines = Deadlines {
-            idle: server.config.idle_deadline,
-            header: server.config.header_deadline,
-            write: server.config.write_deadline,
+        let timeouts = Timeouts {
+            idle: server.config.idle_timeout,
+            header: server.config.header_timeout,
+            write: server.config.write_timeout,
         };
-        let guarded =
-            DeadlineStream::new(stream, Arc::clone(&phase), deadlines, server.counts.clone());
+        let timed_stream =
+            TimeoutStream::new(stream, Arc::clone(&phase), timeouts, server.metrics.clone());
         let service = service_fn(|request: Request<Incoming>| {
-            let serving = phase.serve();
-            let request = request.map(|body| ReceivedBody::new(body, Arc::clone(&phase)));
+            let guard = phase.start_request();
+            let request = request.map(|body| RequestBody::new(body, Arc::clone(&phase)));
             Box::pin(async move {
-                let response = answer(server, request, client, local.ip()).await;
-                Ok::<_, Infallible>(response.map(|body| ServedBody::new(body, serving)))
+                let response = handle_request(server, request, client, local.ip()).await;
+                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guard)))
             })
         });
         let mut connection = server
             .builder()
-            .serve_connection(TokioIo::new(guarded), service);
+            .serve_connection(TokioIo::new(timed_stream), service);
         // Poll without shutdown, so that the stream can be taken back for a 408 or a lingering
         // close.
         let ended = tokio::select! {
@@ -252,16 +254,18 @@ impl Place {
             // The agent is stopping: give the request in flight a grace period.
             Pin::new(&mut connection).graceful_shutdown();
             let rest = poll_fn(|context| connection.poll_without_shutdown(context));
-            match tokio::time::timeout(server.config.drain, rest).await {
+            match tokio::time::timeout(server.config.drain_timeout, rest).await {
                 Ok(result) => result,
                 Err(_) => return,
             }
         };
         match result {
-            Err(error) if error.is_parse_too_large() => server.counts.limit_hit(Limit::Header),
+            Err(error) if error.is_parse_too_large() => {
+                server.metrics.record_limit_hit(Limit::Header)
+            }
             Err(error) if !error.is_parse() => {
-                let mut guarded = connection.into_parts().io.into_inner();
-                guarded.explain().await;
+                let mut timed_stream = connection.into_parts().io.into_inner();
+                timed_stream.send_timeout_response().await;
                 return;
             }
             _ => {}
@@ -271,36 +275,38 @@ impl Place {
 }
 
 /// Handles one request. `local` is the address on which it arrived.
-async fn answer(
+async fn handle_request(
     server: &Server,
-    mut request: Request<ReceivedBody<Incoming>>,
+    mut request: Request<RequestBody<Incoming>>,
     client: SocketAddr,
     local: IpAddr,
 ) -> Response<Body> {
-    let counted = counts::Request::begin(request.method(), request.uri());
-    let (rest, is_read) = (request.body().rest(), request.method().is_safe());
-    let mut response = if let Err(error) = server.hosts.check(&request, local) {
+    let timer = metrics::RequestTimer::start(request.method(), request.uri());
+    let (rest, is_read) = (request.body().share(), request.method().is_safe());
+    let mut response = if let Err(error) = server.host_policy.check(&request, local) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
         response
     } else {
-        request.extensions_mut().insert(Client(client));
+        request.extensions_mut().insert(ClientAddr(client));
         let Ok(response) = server.router.clone().oneshot(request).await;
         response
     };
     // Writes skip the budget by default: they have already been applied and must not appear to have
     // failed.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
-        let reserved = server.responses.reserve(response, client.ip()).await;
+        let reserved = server.response_budget.reserve(response, client.ip()).await;
         response = reserved.unwrap_or_else(|error| {
-            server.counts.limit_hit(Limit::ResponseMemory);
+            server.metrics.record_limit_hit(Limit::ResponseMemory);
             error.into_response()
         });
     }
-    server.counts.answered(counted, response.status().as_u16());
+    server
+        .metrics
+        .record_response(timer, response.status().as_u16());
     let closes = response.headers().contains_key(CONNECTION);
     // The connection can be reused only if the rest of the request body is consumed.
-    if !closes && !body::skip(rest).await {
+    if !closes && !body::discard(rest).await {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }
@@ -315,10 +321,10 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
         return Some(ApiError::bad_request(text).into_response());
     }
     let mut target = match clean(path) {
-        _ if Some(path) == KEYS.strip_suffix('/') => KEYS.to_owned(),
+        _ if Some(path) == KV_PREFIX.strip_suffix('/') => KV_PREFIX.to_owned(),
         // A client that followed the redirect would overwrite a different key, or turn its write
         // into a GET.
-        Cow::Owned(_) if path.starts_with(KEYS) && !method.is_safe() => {
+        Cow::Owned(_) if path.starts_with(KV_PREFIX) && !method.is_safe() => {
             let text = "Invalid key: its path has an empty segment, . or ..; to use such a key, \
                         write its slashes as %2F";
             return Some(ApiError::bad_request(text).into_response());
@@ -330,11 +336,11 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
         target.push('?');
         target.push_str(query);
     }
-    Some(moved(method, &target))
+    Some(moved_permanently(method, &target))
 }
 
 /// Builds a 301 response to `target`, with a link in the body for GET.
-pub(crate) fn moved(method: &Method, target: &str) -> Response<Body> {
+pub(crate) fn moved_permanently(method: &Method, target: &str) -> Response<Body> {
     let Ok(location) = HeaderValue::from_str(target) else {
         return ApiError::bad_request("request target is not a valid URL").into_response();
     };
@@ -358,11 +364,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_in_use_is_named() {
+    async fn listen_error_names_address_in_use() {
         let free = SocketAddr::from(([127, 0, 0, 1], 0));
-        let taken = listen(&[free], &Sockets::default()).await.unwrap();
+        let taken = listen(&[free], &InheritedSockets::default()).await.unwrap();
         let address = taken.first().unwrap().0;
-        let error = listen(&[address], &Sockets::default())
+        let error = listen(&[address], &InheritedSockets::default())
             .await
             .unwrap_err()
             .to_string();

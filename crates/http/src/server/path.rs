@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 /// The path prefix of KV keys.
-pub(crate) const KEYS: &str = "/v1/kv/";
+pub(crate) const KV_PREFIX: &str = "/v1/kv/";
 
 /// Resolves empty, `.` and `..` segments, including percent-encoded dots (RFC 3986 §6.2.2.2). A
 /// trailing slash is preserved, and so are encoded slashes, which are data. Borrows the path if it
@@ -15,13 +15,13 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
         Some(segments) => (segments, true),
         None => (inner, false),
     };
-    let is_clean = |segment: &str| !segment.is_empty() && dots(segment) == 0;
+    let is_clean = |segment: &str| !segment.is_empty() && dot_count(segment) == 0;
     if path == "/" || (path.starts_with('/') && segments.split('/').all(is_clean)) {
         return Cow::Borrowed(path);
     }
     let mut kept: Vec<&str> = Vec::new();
     for segment in segments.split('/') {
-        match dots(segment) {
+        match dot_count(segment) {
             _ if segment.is_empty() => {}
             0 => kept.push(segment),
             1 => {}
@@ -40,7 +40,7 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
 }
 
 /// Returns 1 for `.`, 2 for `..` (in any encoding), and 0 for any other segment.
-fn dots(segment: &str) -> usize {
+fn dot_count(segment: &str) -> usize {
     let is_encoded = |text: &str| {
         text.get(..3)
             .is_some_and(|head| head.eq_ignore_ascii_case("%2e"))
@@ -113,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cleaning_is_final(path in "(/|\\.|%2e|a|%){0,12}") {
+        fn cleaning_is_idempotent(path in "(/|\\.|%2e|a|%){0,12}") {
             let once = clean(&path).into_owned();
             prop_assert!(once.starts_with('/') && !once.starts_with("//"));
             prop_assert_eq!(clean(&once), once.as_str());

@@ -7,17 +7,17 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 
-use herald_base::conn_limit::shares::{Reservation, Shares};
+use herald_base::conn_limit::quota::{QuotaPool, Reservation};
 
 use crate::error::ApiError;
 
 /// Responses up to this size are exempt, because they fit in the socket buffer.
-const FREE_BYTES: usize = 64 * 1024;
+const MAX_EXEMPT_BYTES: usize = 64 * 1024;
 
 /// The memory budget shared by the responses of all connections.
 #[derive(Debug)]
 pub(crate) struct ResponseBudget {
-    shares: Shares,
+    shares: QuotaPool,
     max_client_bytes: usize,
 }
 
@@ -27,12 +27,12 @@ pub(crate) struct ResponseBudget {
 pub(crate) struct OverBudget(pub(crate) fn(&str) -> ApiError);
 
 /// A body that returns its memory to the budget when hyper has written its last byte.
-struct Reserved {
+struct ReservedBody {
     bytes: Bytes,
     _reservation: Reservation,
 }
 
-impl AsRef<[u8]> for Reserved {
+impl AsRef<[u8]> for ReservedBody {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -43,7 +43,7 @@ impl ResponseBudget {
     pub(crate) fn new(max_bytes: usize) -> Self {
         let max_client_bytes = max_bytes / 2;
         Self {
-            shares: Shares::new(max_bytes, max_client_bytes),
+            shares: QuotaPool::new(max_bytes, max_client_bytes),
             max_client_bytes,
         }
     }
@@ -62,13 +62,13 @@ impl ResponseBudget {
         // A stream has no known length and bounds its own buffer.
         let length = response.body().size_hint().exact().unwrap_or(0);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
-        if length <= FREE_BYTES {
+        if length <= MAX_EXEMPT_BYTES {
             return Ok(response);
         }
         let reservation = self
             .shares
-            .of(client)
-            .try_hold(length.min(self.max_client_bytes));
+            .for_address(client)
+            .try_reserve(length.min(self.max_client_bytes));
         let reservation = reservation.ok_or_else(|| {
             let reason = "too many large responses are waiting to be read";
             match response.extensions().get::<OverBudget>() {
@@ -77,13 +77,13 @@ impl ResponseBudget {
                     StatusCode::SERVICE_UNAVAILABLE,
                     format!("{reason}, try again"),
                 )
-                .retry(),
+                .with_retry_after(),
             }
         })?;
         let (parts, body) = response.into_parts();
         let collected = body.collect().await;
         let collected = collected.map_err(|error| ApiError::internal(error.to_string()))?;
-        let reserved = Reserved {
+        let reserved = ReservedBody {
             bytes: collected.to_bytes(),
             _reservation: reservation,
         };

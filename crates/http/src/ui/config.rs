@@ -20,22 +20,22 @@ keys! {
 
 /// Reads a path and normalises it to start and end with a slash.
 fn path(field: &mut Field<'_>) -> Option<String> {
-    let text: String = field.filled()?.get()?;
+    let text: String = field.non_empty()?.get()?;
     let segments: Vec<_> = text.split('/').filter(|it| !it.is_empty()).collect();
-    let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_/".contains(&octet);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/".contains(&byte);
     match segments.first() {
-        _ if !text.bytes().all(fits) => {
-            field.refuse("a path may have letters, digits, '-', '_' and '/'")
+        _ if !text.bytes().all(is_allowed) => {
+            field.reject("a path may have letters, digits, '-', '_' and '/'")
         }
-        None | Some(&"v1") => field.refuse("the path must be neither / nor below /v1/"),
+        None | Some(&"v1") => field.reject("the path must be neither / nor below /v1/"),
         Some(_) => Some(format!("/{}/", segments.join("/"))),
     }
 }
 
 fn link(field: &mut Field<'_>) -> Option<String> {
-    let text: String = field.filled()?.get()?;
+    let text: String = field.non_empty()?.get()?;
     if text.starts_with("https://") || text.starts_with("http://") {
         return Some(text);
     }
-    field.refuse("a link must begin with http:// or https://")
+    field.reject("a link must begin with http:// or https://")
 }

@@ -25,15 +25,16 @@ use serde_json::json;
 pub use self::config::Config;
 use super::error::ApiError;
 use super::routes::{Routes, accepts_gzip, gzip};
-use super::server::moved;
-use super::{Shared, absent};
+use super::server::moved_permanently;
+use super::{SharedApp, unsupported};
 use crate::server::path::escape_html;
 
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
 /// The response at the console's path while the console is disabled.
-const OFF: &str = "the console is off: start the agent with -ui, or set ui_config.enabled = true";
+const DISABLED_MESSAGE: &str =
+    "the console is off: start the agent with -ui, or set ui_config.enabled = true";
 
 /// Pairs each name with the content of its file.
 macro_rules! embed {
@@ -50,17 +51,17 @@ const FILES: &[(&str, &str)] = embed!(
 const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
 /// Adds the route for `/`, and the console's routes if it is `enabled`.
-pub(crate) fn routes(routes: Routes, on: bool, config: &Config) -> Routes {
+pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let path = config.path.as_str();
     let bare = path.trim_end_matches('/');
-    if !on {
-        let off = async || ApiError::not_found(OFF);
+    if !enabled {
+        let disabled = async || ApiError::not_found(DISABLED_MESSAGE);
         return routes
             .read("/", async || "herald agent")
-            .read(bare, off)
-            .read_below(path, off);
+            .read(bare, disabled)
+            .read_prefix(path, disabled);
     }
-    let redirect = |target: String| async move |method: Method| moved(&method, &target);
+    let redirect = |target: String| async move |method: Method| moved_permanently(&method, &target);
     let last = bare.rsplit('/').next().unwrap_or_default();
     let console = Arc::new(Console {
         config: config.clone(),
@@ -71,25 +72,25 @@ pub(crate) fn routes(routes: Routes, on: bool, config: &Config) -> Routes {
         .read("/", redirect(path.trim_start_matches('/').to_owned()))
         .read(bare, redirect(format!("{last}/")))
         .read(&format!("{path}plain"), plain::page)
-        .read_below(path, serve)
+        .read_prefix(path, serve)
 }
 
 struct Console {
     config: Config,
     /// Built on the first request, so that an unused console costs no compression.
-    files: OnceLock<Vec<File>>,
+    files: OnceLock<Vec<Asset>>,
 }
 
 /// A static file, precompressed and ready to send.
-struct File {
+struct Asset {
     name: &'static str,
-    octets: Bytes,
+    bytes: Bytes,
     gzipped: Bytes,
-    tag: String,
+    etag: String,
 }
 
 impl Console {
-    async fn serve(&self, app: &Shared, headers: &HeaderMap, uri: Uri) -> Response {
+    async fn serve(&self, app: &SharedApp, headers: &HeaderMap, uri: Uri) -> Response {
         let name = uri
             .path()
             .strip_prefix(&self.config.path)
@@ -99,16 +100,16 @@ impl Console {
         if let Some(file) = files.iter().find(|file| file.name == name) {
             return file.respond(headers);
         }
-        match route_of_consul(name, datacenter) {
+        match translate_consul_path(name, datacenter) {
             Some(route) => {
                 let up = "../".repeat(name.matches('/').count());
-                moved(&Method::GET, &format!("./{up}#/{route}"))
+                moved_permanently(&Method::GET, &format!("./{up}#/{route}"))
             }
-            None => absent::answer(uri).await.into_response(),
+            None => unsupported::fallback(uri).await.into_response(),
         }
     }
 
-    fn load(&self, datacenter: &str) -> Vec<File> {
+    fn load(&self, datacenter: &str) -> Vec<Asset> {
         let settings = json!({
             "root": "../".repeat(self.config.path.matches('/').count() - 1),
             "datacenter": datacenter,
@@ -119,19 +120,19 @@ impl Console {
         let index = index.replace("SETTINGS", &escape_html(&settings.to_string()));
         let files = FILES
             .iter()
-            .map(|&(name, text)| File::new(name, text.into()));
-        files.chain([File::new("", index.into())]).collect()
+            .map(|&(name, text)| Asset::new(name, text.into()));
+        files.chain([Asset::new("", index.into())]).collect()
     }
 }
 
-impl File {
-    fn new(name: &'static str, octets: Bytes) -> Self {
+impl Asset {
+    fn new(name: &'static str, bytes: Bytes) -> Self {
         Self {
             name,
             // A weak tag, because both encodings share it (RFC 9110 §8.8.1).
-            tag: format!("W/\"{:08x}\"", crc32c::crc32c(&octets)),
-            gzipped: gzip(&octets, Compression::best()),
-            octets,
+            etag: format!("W/\"{:08x}\"", crc32c::crc32c(&bytes)),
+            gzipped: gzip(&bytes, Compression::best()),
+            bytes,
         }
     }
 
@@ -143,30 +144,30 @@ impl File {
         };
         let headers = [
             (CONTENT_TYPE, media_type),
-            (CONTENT_SECURITY_POLICY, POLICY),
+            (CONTENT_SECURITY_POLICY, CSP),
             (REFERRER_POLICY, "no-referrer"),
             // Revalidate every time, so that an upgrade never mixes files from two builds.
             (CACHE_CONTROL, "no-cache"),
-            (ETAG, &self.tag),
+            (ETAG, &self.etag),
         ];
-        let known = request.get(IF_NONE_MATCH).and_then(|it| it.to_str().ok());
-        if known.is_some_and(|tags| tags.contains(&self.tag)) {
+        let cached_tags = request.get(IF_NONE_MATCH).and_then(|it| it.to_str().ok());
+        if cached_tags.is_some_and(|tags| tags.contains(&self.etag)) {
             (StatusCode::NOT_MODIFIED, headers).into_response()
         } else if accepts_gzip(request) {
             let encoding = [(CONTENT_ENCODING, HeaderValue::from_static("gzip"))];
             (headers, encoding, Body::from(self.gzipped.clone())).into_response()
         } else {
-            (headers, Body::from(self.octets.clone())).into_response()
+            (headers, Body::from(self.bytes.clone())).into_response()
         }
     }
 }
 
 /// Translates a path of Consul's UI, such as `dc1/services/web/instances`, into a route of this
 /// console.
-fn route_of_consul(path: &str, own_datacenter: &str) -> Option<String> {
+fn translate_consul_path(path: &str, local_datacenter: &str) -> Option<String> {
     let segments: Vec<_> = path.split('/').collect();
-    let kept = match segments.as_slice() {
-        [datacenter] | [datacenter, ""] if *datacenter == own_datacenter => 1,
+    let segment_count = match segments.as_slice() {
+        [datacenter] | [datacenter, ""] if *datacenter == local_datacenter => 1,
         [_, page, ..] if !CONSUL_PAGES.contains(page) => return None,
         [_, "overview", ..] => 1,
         [_, "kv", _, .., "edit"] => segments.len() - 1,
@@ -174,7 +175,7 @@ fn route_of_consul(path: &str, own_datacenter: &str) -> Option<String> {
         [_, _, ..] => segments.len().min(3),
         _ => return None,
     };
-    Some(segments[..kept].join("/"))
+    Some(segments[..segment_count].join("/"))
 }
 
 #[cfg(test)]
@@ -182,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bookmarks_of_consul_lead_to_the_same_page() {
+    fn consul_bookmarks_map_to_the_same_page() {
         for (path, route) in [
             ("dc1", Some("dc1")),
             ("dc2/overview/server-status", Some("dc2")),
@@ -194,19 +195,23 @@ mod tests {
             ("dc1/intentions", None),
             ("missing.js", None),
         ] {
-            assert_eq!(route_of_consul(path, "dc1").as_deref(), route, "{path}");
+            assert_eq!(
+                translate_consul_path(path, "dc1").as_deref(),
+                route,
+                "{path}"
+            );
         }
     }
 
     #[test]
-    fn every_file_is_embedded_and_all_take_at_most_40_kb_gzipped() {
+    fn all_files_are_embedded_and_fit_40_kb_gzipped() {
         let console = Console {
             config: Config::default(),
             files: OnceLock::new(),
         };
         let files = console.load("dc1");
-        let octets: usize = files.iter().map(|file| file.gzipped.len()).sum();
-        assert!(octets <= 40_000, "{octets} octets");
+        let bytes: usize = files.iter().map(|file| file.gzipped.len()).sum();
+        assert!(bytes <= 40_000, "{bytes} octets");
         let count = |folder| {
             let path = format!("{}/src/ui/{folder}", env!("CARGO_MANIFEST_DIR"));
             let entries = std::fs::read_dir(path).unwrap();

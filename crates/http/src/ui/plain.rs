@@ -13,24 +13,24 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY}
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 
-use herald_api::Excerpt;
+use herald_api::CatalogSubset;
 use herald_api::methods::status::Leader;
 use herald_client::http::encode;
 use herald_store as store;
 use herald_store::catalog::{Instance, NodeEntry, ServiceEntry};
 use herald_types::{Consistency, Member, RequestContext, Status};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Token;
 use crate::query::Query;
 use crate::server::path::escape_html;
 
 /// Maximum number of rows in each table.
-const ROWS_MAX: usize = 500;
+const MAX_ROWS: usize = 500;
 /// Maximum number of instances examined to compute the health of all services.
-const INSTANCES_MAX: usize = 50_000;
-const POLICY: HeaderValue = HeaderValue::from_static(
+const MAX_INSTANCES: usize = 50_000;
+const CSP: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
 );
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
@@ -40,7 +40,7 @@ const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 /// # Errors
 /// 500: a client agent cannot reach a server.
 pub(super) async fn page(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Token(token): Token,
     query: Query,
     uri: Uri,
@@ -50,11 +50,11 @@ pub(super) async fn page(
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
-    let leader = app.api.look_up::<Leader>(&context).await?;
+    let leader = app.api.lookup::<Leader>(&context).await?;
     let page = Page {
-        state: app.api.excerpt(&context, Excerpt::All).await?,
+        state: app.api.fetch_catalog(&context, CatalogSubset::All).await?,
         root: "../".repeat(uri.path().matches('/').count() - 1),
-        wanted: query.get("name").unwrap_or_default().to_ascii_lowercase(),
+        name_filter: query.get("name").unwrap_or_default().to_ascii_lowercase(),
         title: format!(
             "{} in {}",
             app.control.description().node,
@@ -63,14 +63,14 @@ pub(super) async fn page(
         leader: Some(leader).filter(|address| !address.is_empty()),
         members: app.control.members(false),
     };
-    let stops = |_| ApiError::internal("agent is stopping").retry();
-    let html = tokio::task::spawn_blocking(move || page.write())
+    let stopping_error = |_| ApiError::internal("agent is stopping").with_retry_after();
+    let html = tokio::task::spawn_blocking(move || page.render())
         .await
-        .map_err(stops)?;
+        .map_err(stopping_error)?;
     let mut response = Body::from(html).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HTML);
-    headers.insert(CONTENT_SECURITY_POLICY, POLICY);
+    headers.insert(CONTENT_SECURITY_POLICY, CSP);
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     Ok(response)
 }
@@ -80,14 +80,14 @@ struct Page {
     state: Arc<store::State>,
     /// The relative path from this page to the agent's root, such as `../`.
     root: String,
-    wanted: String,
+    name_filter: String,
     title: String,
     leader: Option<String>,
     members: Vec<Member>,
 }
 
 impl Page {
-    fn write(&self) -> String {
+    fn render(&self) -> String {
         let title = escape_html(&self.title);
         let leader = self
             .leader
@@ -103,24 +103,24 @@ impl Page {
              <button>show</button></form></header>\n<main>\n{services}{nodes}{members}</main>\n\
              </body>\n</html>\n",
             index = self.state.applied(),
-            wanted = escape_html(&self.wanted),
+            wanted = escape_html(&self.name_filter),
             services = self.services(),
             nodes = self.nodes(),
             members = self.members(),
         )
     }
 
-    fn is_wanted(&self, name: &str) -> bool {
-        name.to_ascii_lowercase().contains(&self.wanted)
+    fn matches_filter(&self, name: &str) -> bool {
+        name.to_ascii_lowercase().contains(&self.name_filter)
     }
 
     fn services(&self) -> String {
-        let mut budget = INSTANCES_MAX;
-        let wanted = self
+        let mut budget = MAX_INSTANCES;
+        let matching = self
             .state
             .catalog
             .services()
-            .filter(|entry| self.is_wanted(entry.name.as_str()));
+            .filter(|entry| self.matches_filter(entry.name.as_str()));
         let row = |entry: &Arc<ServiceEntry>| {
             let health = match budget.checked_sub(entry.len()) {
                 None => [const { String::new() }; 3].map(|_| "?".to_owned()),
@@ -134,13 +134,13 @@ impl Page {
             vec![
                 link("health/service", entry.name.as_str(), &self.root),
                 entry.len().to_string(),
-                mark("passing", &passing),
-                mark("warning", &warning),
-                mark("critical", &critical),
+                status_count("passing", &passing),
+                status_count("warning", &warning),
+                status_count("critical", &critical),
                 escape_html(&tags),
             ]
         };
-        let heads = [
+        let headings = [
             "Service",
             "Instances",
             "Passing",
@@ -148,7 +148,7 @@ impl Page {
             "Critical",
             "Tags",
         ];
-        table("Services", &heads, wanted.map(row))
+        table("Services", &headings, matching.map(row))
     }
 
     /// Counts the passing, warning and critical instances of a service.
@@ -157,7 +157,7 @@ impl Page {
         let [passing, warning, critical] = &mut counts;
         for instance in entry.instances() {
             let node = self.state.catalog.node(&instance.node);
-            match worst(node.map(|node| &**node), instance) {
+            match worst_status(node.map(|node| &**node), instance) {
                 Status::Passing => *passing += 1,
                 Status::Warning => *warning += 1,
                 Status::Critical => *critical += 1,
@@ -167,11 +167,11 @@ impl Page {
     }
 
     fn nodes(&self) -> String {
-        let wanted = self
+        let matching = self
             .state
             .catalog
             .nodes()
-            .filter(|entry| self.is_wanted(entry.node.name.as_str()));
+            .filter(|entry| self.matches_filter(entry.node.name.as_str()));
         let row = |entry: &Arc<NodeEntry>| {
             let checks = entry.checks().map(|entry| entry.check.status);
             let health = checks.max().unwrap_or(Status::Passing).as_str();
@@ -185,15 +185,15 @@ impl Page {
         table(
             "Nodes",
             &["Node", "Address", "Services", "Worst check"],
-            wanted.map(row),
+            matching.map(row),
         )
     }
 
     fn members(&self) -> String {
-        let wanted = self
+        let matching = self
             .members
             .iter()
-            .filter(|member| self.is_wanted(&member.name));
+            .filter(|member| self.matches_filter(&member.name));
         let row = |member: &Member| {
             let role = member.tags.get("role").map_or("", String::as_str);
             vec![
@@ -206,15 +206,15 @@ impl Page {
         table(
             "Members",
             &["Member", "Address", "Status", "Role"],
-            wanted.map(row),
+            matching.map(row),
         )
     }
 }
 
 /// Returns the worst status among the checks of the instance and its node.
-fn worst(node: Option<&NodeEntry>, instance: &Instance) -> Status {
-    let of_node = node.into_iter().flat_map(NodeEntry::node_checks);
-    let statuses = of_node
+fn worst_status(node: Option<&NodeEntry>, instance: &Instance) -> Status {
+    let node_checks = node.into_iter().flat_map(NodeEntry::node_checks);
+    let statuses = node_checks
         .chain(&instance.checks)
         .map(|entry| entry.check.status);
     statuses.max().unwrap_or(Status::Passing)
@@ -227,43 +227,43 @@ fn link(path: &str, name: &str, root: &str) -> String {
 }
 
 /// Renders a count in the colour of its status, dimmed if it is zero.
-fn mark(status: &str, count: &str) -> String {
+fn status_count(status: &str, count: &str) -> String {
     let class = if count == "0" { "dim" } else { status };
     format!("<span class=\"{class}\">{count}</span>")
 }
 
 /// Renders a table from cells that are already HTML, with a note if it is truncated.
-fn table(title: &str, heads: &[&str], mut rows: impl Iterator<Item = Vec<String>>) -> String {
+fn table(title: &str, headings: &[&str], mut rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut html = String::new();
     let mut shown = 0_usize;
     let mut body = String::new();
-    for row in rows.by_ref().take(ROWS_MAX) {
+    for row in rows.by_ref().take(MAX_ROWS) {
         shown += 1;
         body.push_str("<tr>");
         for cell in row {
-            put(&mut body, format_args!("<td>{cell}</td>"));
+            append(&mut body, format_args!("<td>{cell}</td>"));
         }
         body.push_str("</tr>\n");
     }
     let mut head = String::new();
-    for name in heads {
-        put(&mut head, format_args!("<th>{name}</th>"));
+    for name in headings {
+        append(&mut head, format_args!("<th>{name}</th>"));
     }
     let total = shown + rows.count();
-    put(
+    append(
         &mut html,
         format_args!("<section><h2>{title} <small>{total}</small></h2>\n"),
     );
     if total == 0 {
         html.push_str("<p>none</p>");
     } else {
-        put(
+        append(
             &mut html,
             format_args!("<table><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>"),
         );
     }
     if total > shown {
-        put(
+        append(
             &mut html,
             format_args!("<p>the first {shown} of {total}; filter by name to see others</p>"),
         );
@@ -272,7 +272,7 @@ fn table(title: &str, heads: &[&str], mut rows: impl Iterator<Item = Vec<String>
     html
 }
 
-fn put(html: &mut String, text: std::fmt::Arguments<'_>) {
+fn append(html: &mut String, text: std::fmt::Arguments<'_>) {
     html.write_fmt(text)
         .expect("writing to a string does not fail");
 }

@@ -19,100 +19,100 @@ use herald_raft::{Peer, Raft, ServerId, Status};
 use herald_types::{Member, MemberStatus};
 
 use super::members::{GossipServer, changed, other_servers};
-use super::{Members, OwnServer};
+use super::{LocalServer, MemberSource};
 
 /// Interval at which peers are queried again while nothing changes.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the set of servers must be stable before one bootstraps. Gossip reveals every server
 /// that started with them within this time.
-const SETTLE: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// How long a server with both `bootstrap` and join addresses first looks for an existing cluster:
 /// its host may have been rebuilt while the others kept running.
-const LOOK_FOR_OTHERS: Duration = Duration::from_secs(5);
+const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 /// Timeout of a query to another server.
-const ANSWER: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether another server is in a cluster, according to its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PeerAnswer {
+enum PeerState {
     /// The server is in no cluster.
-    Free,
+    NoCluster,
     /// The server is already in a cluster.
     InCluster,
     /// The query failed.
-    Silent,
+    Unreachable,
 }
 
 /// The next step of the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     /// Nothing to do: this server is in a cluster.
-    Member,
+    AlreadyMember,
     /// Wait for what the message describes.
     Wait(String),
     /// An error in the servers' configuration prevents the bootstrap.
-    Mistake(String),
+    Misconfigured(String),
     /// Query this server first.
-    Ask(ServerId, SocketAddr),
+    Query(ServerId, SocketAddr),
     /// Bootstrap the cluster with these servers.
-    Found(BTreeMap<ServerId, Peer>),
+    Bootstrap(BTreeMap<ServerId, Peer>),
 }
 
 /// Returns the other herald servers in this datacenter that are alive and may vote.
-fn candidates(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
-    other_servers(own, members)
+fn candidates(local: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
+    other_servers(local, members)
         .filter(|it| it.status == MemberStatus::Alive && it.may_vote)
-        .filter(|it| it.peer.name != own.peer.name)
+        .filter(|it| it.peer.name != local.peer.name)
         .collect()
 }
 
 /// Decides the next step. `responses` holds the peers' responses so far; `discovering` is true
 /// while other servers may still appear.
 fn decide(
-    own: &OwnServer,
+    local: &LocalServer,
     members: &[Member],
     status: &Status,
-    asked: &BTreeMap<ServerId, PeerAnswer>,
-    early: bool,
+    responses: &BTreeMap<ServerId, PeerState>,
+    discovering: bool,
 ) -> Decision {
     if status.is_initialized() {
-        return Decision::Member;
+        return Decision::AlreadyMember;
     }
-    let alone = BTreeMap::from([(own.id, own.peer.clone())]);
-    let others = candidates(own, members);
-    if own.bootstrap {
-        if others.is_empty() && own.joins && early {
+    let alone = BTreeMap::from([(local.id, local.peer.clone())]);
+    let others = candidates(local, members);
+    if local.bootstrap {
+        if others.is_empty() && local.has_join_addresses && discovering {
             return Decision::Wait("the servers that it is to join".to_owned());
         }
-        return wait_for_answers(&others, asked).unwrap_or(Decision::Found(alone));
+        return check_peers(&others, responses).unwrap_or(Decision::Bootstrap(alone));
     }
-    if own.expect == 0 {
+    if local.bootstrap_expect == 0 {
         return Decision::Wait("a server of the cluster to take this one in".to_owned());
     }
-    if let Some(mistake) = mistake(own, &others) {
-        return Decision::Mistake(mistake);
+    if let Some(conflict) = find_config_conflict(local, &others) {
+        return Decision::Misconfigured(conflict);
     }
-    let (here, expected) = (others.len() + 1, own.expect);
-    if u32::try_from(here).unwrap_or(u32::MAX) < expected {
-        return Decision::Wait(format!("{expected} servers, {here} here"));
+    let (present, expected) = (others.len() + 1, local.bootstrap_expect);
+    if u32::try_from(present).unwrap_or(u32::MAX) < expected {
+        return Decision::Wait(format!("{expected} servers, {present} here"));
     }
-    if let Some(wait) = wait_for_answers(&others, asked) {
+    if let Some(wait) = check_peers(&others, responses) {
         return wait;
     }
     // Of the servers that expect the same count, the one with the smallest ID bootstraps.
-    let founders = others.iter().filter(|other| other.expect == expected);
-    if let Some(first) = founders.min_by_key(|other| other.id)
-        && first.id < own.id
+    let eligible = others.iter().filter(|other| other.expect == expected);
+    if let Some(first) = eligible.min_by_key(|other| other.id)
+        && first.id < local.id
     {
         return Decision::Wait(format!("{} to bootstrap the cluster", first.peer.name));
     }
     let others = others.into_iter().map(|other| (other.id, other.peer));
-    Decision::Found(alone.into_iter().chain(others).collect())
+    Decision::Bootstrap(alone.into_iter().chain(others).collect())
 }
 
 /// Describes a conflict between the servers' bootstrap settings, if there is one.
-fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
-    let expected = own.expect;
+fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<String> {
+    let expected = local.bootstrap_expect;
     others.iter().find_map(|other| {
         let name = &other.peer.name;
         if other.expect != 0 && other.expect != expected {
@@ -134,29 +134,35 @@ fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
 
 /// Returns the next server to query, or a reason to wait: no cluster is bootstrapped while a peer
 /// is in one or unreachable.
-fn wait_for_answers(
+fn check_peers(
     others: &[GossipServer],
-    asked: &BTreeMap<ServerId, PeerAnswer>,
+    responses: &BTreeMap<ServerId, PeerState>,
 ) -> Option<Decision> {
-    let said = |answer| others.iter().find(|it| asked.get(&it.id) == Some(&answer));
-    if let Some(member) = said(PeerAnswer::InCluster) {
+    let find_in_state = |answer| {
+        others
+            .iter()
+            .find(|it| responses.get(&it.id) == Some(&answer))
+    };
+    if let Some(member) = find_in_state(PeerState::InCluster) {
         let name = &member.peer.name;
         let text = format!("the cluster of {name} to take this server in");
         return Some(Decision::Wait(text));
     }
-    if let Some(silent) = said(PeerAnswer::Silent) {
-        let Peer { name, address } = &silent.peer;
+    if let Some(unreachable) = find_in_state(PeerState::Unreachable) {
+        let Peer { name, address } = &unreachable.peer;
         let text = format!("{name} to say at {address} whether it is in a cluster");
         return Some(Decision::Wait(text));
     }
-    let unasked = others.iter().find(|other| !asked.contains_key(&other.id))?;
-    Some(Decision::Ask(unasked.id, unasked.peer.address))
+    let unqueried = others
+        .iter()
+        .find(|other| !responses.contains_key(&other.id))?;
+    Some(Decision::Query(unqueried.id, unqueried.peer.address))
 }
 
 /// Bootstraps a cluster if so configured. Returns once this server is in one.
-pub(super) async fn run(own: OwnServer, members: impl Members, raft: Raft) {
+pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Raft) {
     if raft.status().is_initialized() {
-        if own.bootstrap || own.expect > 0 {
+        if local.bootstrap || local.bootstrap_expect > 0 {
             tracing::info!(
                 "this server is in a cluster already: bootstrap and bootstrap_expect are ignored"
             );
@@ -164,59 +170,61 @@ pub(super) async fn run(own: OwnServer, members: impl Members, raft: Raft) {
         return;
     }
     let driver = Driver {
-        own,
+        own: local,
         members,
         raft,
-        until: clock::now() + LOOK_FOR_OTHERS,
-        said: String::new(),
+        discovery_deadline: clock::now() + DISCOVERY_TIME,
+        last_logged: String::new(),
     };
     driver.run().await;
 }
 
 struct Driver<M> {
-    own: OwnServer,
+    own: LocalServer,
     members: M,
     raft: Raft,
     /// The time until which other servers may still appear.
-    until: Instant,
+    discovery_deadline: Instant,
     /// The last message logged, to avoid repeating it.
-    said: String,
+    last_logged: String,
 }
 
-impl<M: Members> Driver<M> {
+impl<M: MemberSource> Driver<M> {
     async fn run(mut self) {
         let mut changes = self.members.members_changed();
-        let mut status = self.raft.status_changed();
+        let mut status = self.raft.subscribe_status();
         let mut seen = None;
         loop {
             changes.borrow_and_update();
             status.borrow_and_update();
-            let pause = match self.look().await {
-                Decision::Member => return,
-                Decision::Found(servers) => match settled(&mut seen, &servers, clock::now()) {
-                    None => {
-                        self.found(servers).await;
-                        LOOK
+            let delay = match self.evaluate().await {
+                Decision::AlreadyMember => return,
+                Decision::Bootstrap(servers) => {
+                    match remaining_settle_time(&mut seen, &servers, clock::now()) {
+                        None => {
+                            self.bootstrap(servers).await;
+                            POLL_INTERVAL
+                        }
+                        Some(delay) => delay,
                     }
-                    Some(pause) => pause,
-                },
-                Decision::Mistake(mistake) => {
+                }
+                Decision::Misconfigured(conflict) => {
                     seen = None;
-                    self.say(mistake, |text| tracing::error!("cannot bootstrap: {text}"));
-                    LOOK
+                    self.log_once(conflict, |text| tracing::error!("cannot bootstrap: {text}"));
+                    POLL_INTERVAL
                 }
                 Decision::Wait(text) => {
                     seen = None;
-                    self.say(text, |text| {
+                    self.log_once(text, |text| {
                         tracing::info!("no cluster yet, waiting for {text}");
                     });
-                    LOOK
+                    POLL_INTERVAL
                 }
                 // `evaluate` has already queried all servers.
-                Decision::Ask(..) => LOOK,
+                Decision::Query(..) => POLL_INTERVAL,
             };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 () = changed(&mut changes) => {}
                 () = changed(&mut status) => {}
             }
@@ -224,50 +232,56 @@ impl<M: Members> Driver<M> {
     }
 
     /// Decides from scratch, querying other servers as needed.
-    async fn look(&self) -> Decision {
+    async fn evaluate(&self) -> Decision {
         let members = self.members.members();
-        let mut asked = BTreeMap::new();
+        let mut responses = BTreeMap::new();
         loop {
-            let early = clock::now() < self.until;
-            match decide(&self.own, &members, &self.raft.status(), &asked, early) {
-                Decision::Ask(id, address) => {
-                    asked.insert(id, self.ask(address).await);
+            let discovering = clock::now() < self.discovery_deadline;
+            match decide(
+                &self.own,
+                &members,
+                &self.raft.status(),
+                &responses,
+                discovering,
+            ) {
+                Decision::Query(id, address) => {
+                    responses.insert(id, self.query_peer(address).await);
                 }
                 decision => return decision,
             }
         }
     }
 
-    async fn ask(&self, address: SocketAddr) -> PeerAnswer {
-        match tokio::time::timeout(ANSWER, self.raft.is_in_cluster(address)).await {
-            Ok(Ok(true)) => PeerAnswer::InCluster,
-            Ok(Ok(false)) => PeerAnswer::Free,
-            Ok(Err(_)) | Err(_) => PeerAnswer::Silent,
+    async fn query_peer(&self, address: SocketAddr) -> PeerState {
+        match tokio::time::timeout(QUERY_TIMEOUT, self.raft.is_in_cluster(address)).await {
+            Ok(Ok(true)) => PeerState::InCluster,
+            Ok(Ok(false)) => PeerState::NoCluster,
+            Ok(Err(_)) | Err(_) => PeerState::Unreachable,
         }
     }
 
-    async fn found(&mut self, servers: BTreeMap<ServerId, Peer>) {
+    async fn bootstrap(&mut self, servers: BTreeMap<ServerId, Peer>) {
         let names = servers.values().map(|peer| &peer.name).join(", ");
         match self.raft.bootstrap(servers).await {
             Ok(()) => tracing::info!("bootstrapped a cluster of {names}"),
-            Err(error) => self.say(error.to_string(), |text| {
+            Err(error) => self.log_once(error.to_string(), |text| {
                 tracing::error!("cannot bootstrap a cluster of {names}: {text}");
             }),
         }
     }
 
     /// Logs `text` unless it repeats the last message.
-    fn say(&mut self, text: String, log: impl FnOnce(&str)) {
-        if text != self.said {
+    fn log_once(&mut self, text: String, log: impl FnOnce(&str)) {
+        if text != self.last_logged {
             log(&text);
-            self.said = text;
+            self.last_logged = text;
         }
     }
 }
 
 /// Returns how much longer the set of servers must stay stable, or `None` once it has settled. A
 /// server that bootstraps alone does not wait.
-fn settled(
+fn remaining_settle_time(
     seen: &mut Option<(BTreeMap<ServerId, Peer>, Instant)>,
     servers: &BTreeMap<ServerId, Peer>,
     now: Instant,
@@ -279,8 +293,8 @@ fn settled(
             now
         }
     };
-    let rest = SETTLE.saturating_sub(now.saturating_duration_since(since));
-    (servers.len() > 1 && !rest.is_zero()).then_some(rest)
+    let remaining = SETTLE_TIME.saturating_sub(now.saturating_duration_since(since));
+    (servers.len() > 1 && !remaining.is_zero()).then_some(remaining)
 }
 
 #[cfg(test)]

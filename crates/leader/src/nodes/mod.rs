@@ -23,31 +23,31 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_raft::{ProposeError, Raft};
-use herald_store::Refusal;
+use herald_store::StoreError;
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
 use herald_store::{Command, Outcome, Reader};
 use herald_types::{Member, MemberStatus, NodeName, RequestContext};
 
 use self::verify::Verifier;
-use super::config::Config;
-use super::duty::{Duty, OPERATIONS_MAX};
-use super::members::{Members, changed};
+use super::config::ReconcilerConfig;
+use super::duty::{Duty, MAX_OPERATIONS};
+use super::members::{MemberSource, changed};
 use super::plan;
 
 /// Initial backoff after a failed write.
-const RETRY_MIN: Duration = Duration::from_millis(100);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between rounds, so that a churning pool does not consume a whole core.
-const PACE: Duration = Duration::from_millis(20);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay of the follow-up round after a node was removed. A Consul agent may re-register while it
 /// leaves, which takes it about three seconds.
-const LAST_WORD: Duration = Duration::from_secs(5);
+const RECHECK_AFTER_REMOVAL: Duration = Duration::from_secs(5);
 /// Interval between rounds while no member is heard.
-const SILENCE: Duration = Duration::from_secs(1);
+const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds while a member's absence is being verified.
-const VERIFY: Duration = Duration::from_millis(200);
+const VERIFY_INTERVAL: Duration = Duration::from_millis(200);
 /// Grace period for members that this server considered dead while it was partitioned. Gossip
 /// retries those every 30 s.
-const RETURN: Duration = Duration::from_secs(35);
+const REJOIN_GRACE: Duration = Duration::from_secs(35);
 
 /// A round did not complete. Its changes stay, and the next round does the rest.
 #[derive(Debug, thiserror::Error)]
@@ -55,21 +55,21 @@ enum RoundError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error("{refused} of {all} operations were rejected, the last one because: {reason}")]
-    Refused {
+    Rejected {
         refused: usize,
         all: usize,
-        reason: Refusal,
+        reason: StoreError,
     },
 }
 
 pub(super) struct Reconciler<M> {
-    config: Config,
+    config: ReconcilerConfig,
     members: M,
     reader: Reader,
     raft: Raft,
     /// Invalid member names that have already been logged.
-    unusable: Vec<String>,
-    cut_off: CutOff,
+    invalid_names: Vec<String>,
+    isolation: Isolation,
     verifier: Verifier,
     /// Members that gossip reports as absent, but this leader has not confirmed.
     unconfirmed: HashSet<String>,
@@ -78,55 +78,55 @@ pub(super) struct Reconciler<M> {
 /// Tracks whether this server is, or just was, partitioned from the pool, and so cannot judge
 /// members.
 #[derive(Debug, Default)]
-struct CutOff {
+struct Isolation {
     is_silent: bool,
     until: Option<Instant>,
 }
 
-impl CutOff {
+impl Isolation {
     /// Records whether the pool is silent now. Returns whether the silence has just started.
-    fn note(&mut self, is_silent: bool) -> bool {
+    fn observe(&mut self, is_silent: bool) -> bool {
         let now = clock::now();
         if is_silent {
-            self.until = Some(now + RETURN);
+            self.until = Some(now + REJOIN_GRACE);
         }
         self.until = self.until.filter(|until| now < *until);
         !std::mem::replace(&mut self.is_silent, is_silent) && is_silent
     }
 
-    fn lasts(&self) -> bool {
+    fn is_active(&self) -> bool {
         self.until.is_some()
     }
 }
 
-impl<M: Members> Duty for Reconciler<M> {
+impl<M: MemberSource> Duty for Reconciler<M> {
     async fn lead(&mut self) {
         let mut changes = self.members.members_changed();
         // The previous leader may have known fewer members, and so may this one just after a start.
         let reap_from = clock::now() + self.config.interval;
-        let mut retry = RETRY_MIN;
+        let mut backoff = MIN_BACKOFF;
         self.verifier = Verifier::default();
         self.verifier.distrust(&self.members.members());
         loop {
             changes.borrow_and_update();
-            let (shortest, longest) = match self.round(clock::now() >= reap_from).await {
+            let (shortest, longest) = match self.reconcile(clock::now() >= reap_from).await {
                 Ok(removed) => {
-                    retry = RETRY_MIN;
-                    let longest = match (self.cut_off.lasts(), removed) {
-                        _ if !self.unconfirmed.is_empty() => VERIFY,
-                        (true, _) => SILENCE,
-                        (_, true) => LAST_WORD,
+                    backoff = MIN_BACKOFF;
+                    let longest = match (self.isolation.is_active(), removed) {
+                        _ if !self.unconfirmed.is_empty() => VERIFY_INTERVAL,
+                        (true, _) => ISOLATED_INTERVAL,
+                        (_, true) => RECHECK_AFTER_REMOVAL,
                         _ => self.config.interval,
                     };
-                    (PACE, longest.min(self.config.interval))
+                    (MIN_ROUND_INTERVAL, longest.min(self.config.interval))
                 }
                 Err(error) => {
-                    let pause = retry;
-                    retry = (retry * 2).min(self.config.interval);
+                    let delay = backoff;
+                    backoff = (backoff * 2).min(self.config.interval);
                     tracing::warn!(
-                        "cannot reconcile the catalog with the members, retrying in {pause:?}: {error}"
+                        "cannot reconcile the catalog with the members, retrying in {delay:?}: {error}"
                     );
-                    (RETRY_MIN, pause)
+                    (MIN_BACKOFF, delay)
                 }
             };
             let until = clock::now() + longest;
@@ -139,15 +139,15 @@ impl<M: Members> Duty for Reconciler<M> {
     }
 }
 
-impl<M: Members> Reconciler<M> {
-    pub(super) fn new(config: Config, members: M, reader: Reader, raft: Raft) -> Self {
+impl<M: MemberSource> Reconciler<M> {
+    pub(super) fn new(config: ReconcilerConfig, members: M, reader: Reader, raft: Raft) -> Self {
         Self {
             config,
             members,
             reader,
             raft,
-            unusable: Vec::new(),
-            cut_off: CutOff::default(),
+            invalid_names: Vec::new(),
+            isolation: Isolation::default(),
             verifier: Verifier::default(),
             unconfirmed: HashSet::new(),
         }
@@ -175,30 +175,30 @@ impl<M: Members> Reconciler<M> {
     }
 
     /// Runs one round and proposes the differences. Returns whether a node was removed.
-    async fn round(&mut self, reap: bool) -> Result<bool, RoundError> {
+    async fn reconcile(&mut self, reap: bool) -> Result<bool, RoundError> {
         let mut members = self.verified_members().await;
         let state = self.reader.catalog();
         // A leader with other voters is in contact with one of them, so silent gossip means a
         // partition.
         let status = self.raft.status();
         let voters = status.servers.iter().filter(|server| server.voter);
-        let is_silent = voters.count() > 1 && self.members.is_silent();
-        let begins = self.cut_off.note(is_silent);
-        if self.cut_off.lasts() {
+        let is_silent = voters.count() > 1 && self.members.is_isolated();
+        let just_isolated = self.isolation.observe(is_silent);
+        if self.isolation.is_active() {
             let others = members.iter();
             let others = others.filter(|member| member.status != MemberStatus::Failed);
             members = others.cloned().collect();
         }
-        if begins {
+        if just_isolated {
             tracing::warn!(
                 "this server leads others, but hears none of the LAN pool: until it does, nobody counts \
                  as failed (does its port get through, over TCP and UDP?)"
             );
         }
-        let reap = reap && !self.cut_off.lasts();
-        let member_once = |name: &NodeName| reap && self.members.was_member(name.as_str());
-        let plan = plan::plan(&self.config, &members, &state, &member_once);
-        for name in news(&mut self.unusable, plan.unusable) {
+        let reap = reap && !self.isolation.is_active();
+        let was_member = |name: &NodeName| reap && self.members.was_member(name.as_str());
+        let plan = plan::plan(&self.config, &members, &state, &was_member);
+        for name in replace_and_diff(&mut self.invalid_names, plan.invalid_names) {
             tracing::warn!("member {name:?} gets no node: its name is not a valid node name");
         }
         let removed = removals(&plan.operations, &state);
@@ -224,15 +224,15 @@ impl<M: Members> Reconciler<M> {
             if self.write(batch).await?.is_none() {
                 continue;
             }
-            for of_one_node in batch.chunk_by(same_node) {
-                if let Some(reason) = self.write(of_one_node).await? {
-                    refused += of_one_node.len();
+            for node_operations in batch.chunk_by(same_node) {
+                if let Some(reason) = self.write(node_operations).await? {
+                    refused += node_operations.len();
                     last = Some(reason);
                 }
             }
         }
         last.map_or(Ok(()), |reason| {
-            Err(RoundError::Refused {
+            Err(RoundError::Rejected {
                 refused,
                 all: operations.len(),
                 reason,
@@ -241,7 +241,7 @@ impl<M: Members> Reconciler<M> {
     }
 
     /// Proposes one command. Returns the catalog's reason if it was rejected.
-    async fn write(&self, operations: &[Operation]) -> Result<Option<Refusal>, ProposeError> {
+    async fn write(&self, operations: &[Operation]) -> Result<Option<StoreError>, ProposeError> {
         let command = Command::new(rand::rng().random(), operations.to_vec());
         // This leader's observations must not reach the log through its successor.
         let context = RequestContext {
@@ -273,7 +273,7 @@ fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
 }
 
 /// Replaces `known` with `now`, and returns the names that are new.
-fn news(known: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
+fn replace_and_diff(known: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
     let before: BTreeSet<String> = std::mem::replace(known, now).into_iter().collect();
     let new = known.iter().filter(|name| !before.contains(*name));
     new.cloned().collect()
@@ -285,11 +285,11 @@ fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
     let mut rest = operations;
     while !rest.is_empty() {
         let mut length = 0;
-        for of_one_node in rest.chunk_by(same_node) {
-            if length > 0 && length + of_one_node.len() > OPERATIONS_MAX {
+        for node_operations in rest.chunk_by(same_node) {
+            if length > 0 && length + node_operations.len() > MAX_OPERATIONS {
                 break;
             }
-            length += of_one_node.len();
+            length += node_operations.len();
         }
         let (batch, after) = rest.split_at(length);
         batches.push(batch);
@@ -299,15 +299,15 @@ fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
 }
 
 fn same_node(left: &Operation, right: &Operation) -> bool {
-    node(left).is_some() && node(left) == node(right)
+    target_node(left).is_some() && target_node(left) == target_node(right)
 }
 
 /// Returns the node that an operation refers to.
-fn node(operation: &Operation) -> Option<&NodeName> {
+fn target_node(operation: &Operation) -> Option<&NodeName> {
     match operation {
         Operation::Register(registration) => Some(&registration.node.name),
         Operation::Deregister(what) => Some(what.node()),
-        Operation::Own(..) | Operation::Doubt(..) => None,
+        Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => None,
     }
 }
 

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_gossip::tags::Agent;
+use herald_gossip::tags::AgentTags;
 use herald_raft as raft;
 use herald_store as store;
 use herald_store::catalog;
@@ -13,7 +13,7 @@ use herald_types::Node;
 use herald_types::{Address, MemberStatus, Meta, NodeId, Status};
 
 use super::*;
-use crate::entry;
+use crate::entries;
 use crate::start;
 
 /// Longer than any test, so timers set to it never fire.
@@ -21,20 +21,20 @@ const NEVER: Duration = Duration::from_secs(3600);
 
 /// A pool whose members the test sets.
 #[derive(Clone)]
-struct Told(Arc<Mutex<Arc<[Member]>>>, watch::Sender<u64>);
+struct FakePool(Arc<Mutex<Arc<[Member]>>>, watch::Sender<u64>);
 
-impl Told {
+impl FakePool {
     fn new(members: &[Member]) -> Self {
         Self(Arc::new(Mutex::new(members.into())), watch::channel(0).0)
     }
 
-    fn tell(&self, members: &[Member]) {
+    fn set_members(&self, members: &[Member]) {
         *self.0.lock().unwrap() = members.into();
         self.1.send_modify(|changes| *changes += 1);
     }
 }
 
-impl Members for Told {
+impl MemberSource for FakePool {
     fn members(&self) -> Arc<[Member]> {
         Arc::clone(&self.0.lock().unwrap())
     }
@@ -44,13 +44,13 @@ impl Members for Told {
     fn was_member(&self, name: &str) -> bool {
         !name.starts_with("copied")
     }
-    async fn answers(&self, member: &Member) -> bool {
+    async fn answers_ping(&self, member: &Member) -> bool {
         member.name.starts_with("living")
     }
 }
 
 fn client(name: &str) -> Member {
-    let agent = Agent {
+    let agent = AgentTags {
         node: name.parse().unwrap(),
         id: NodeId::random(),
         datacenter: "dc1".parse().unwrap(),
@@ -67,8 +67,8 @@ fn client(name: &str) -> Member {
     }
 }
 
-fn config(interval: Duration) -> Config {
-    Config {
+fn config(interval: Duration) -> ReconcilerConfig {
+    ReconcilerConfig {
         node: Node {
             id: None,
             name: "s1".parse().unwrap(),
@@ -81,26 +81,26 @@ fn config(interval: Duration) -> Config {
     }
 }
 
-struct Running {
+struct TestLeader {
     reader: Reader,
     raft: Raft,
     tasks: Tasks,
 }
 
-async fn running(interval: Duration, pool: &Told) -> Running {
+async fn start_leader(interval: Duration, pool: &FakePool) -> TestLeader {
     let tasks = Tasks::new();
     let (writer, reader) = store::open_server();
-    let proposer = raft::alone(writer, &Metrics::new(), &tasks).await;
+    let proposer = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let (members, config) = (pool.clone(), config(interval));
     start(config, members, reader.clone(), &proposer, &tasks);
-    Running {
+    TestLeader {
         reader,
         raft: proposer,
         tasks,
     }
 }
 
-impl Running {
+impl TestLeader {
     fn node(&self, name: &str) -> Option<Arc<NodeEntry>> {
         self.reader.catalog().node(&name.parse().unwrap()).cloned()
     }
@@ -111,14 +111,14 @@ impl Running {
         Some(stored.check.status)
     }
 
-    async fn eventually(&self, met: impl Fn(&Self) -> bool) {
-        let patience = Duration::from_secs(20);
+    async fn eventually(&self, condition: impl Fn(&Self) -> bool) {
+        let limit = Duration::from_secs(20);
         let waiting = async {
-            while !met(self) {
+            while !condition(self) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        let in_time = tokio::time::timeout(patience, waiting).await;
+        let in_time = tokio::time::timeout(limit, waiting).await;
         in_time.expect("the condition is met in time");
     }
 
@@ -132,25 +132,25 @@ fn deregistration(name: &str) -> Operation {
 }
 
 #[tokio::test]
-async fn every_change_of_the_members_is_followed() {
+async fn catalog_follows_member_changes() {
     let member = client("c1");
-    let pool = Told::new(&[]);
-    let running = running(NEVER, &pool).await;
-    pool.tell(std::slice::from_ref(&member));
-    let passing = |running: &Running| running.status("c1") == Some(Status::Passing);
+    let pool = FakePool::new(&[]);
+    let running = start_leader(NEVER, &pool).await;
+    pool.set_members(std::slice::from_ref(&member));
+    let passing = |running: &TestLeader| running.status("c1") == Some(Status::Passing);
     running.eventually(passing).await;
     let failed = Member {
         status: MemberStatus::Failed,
         ..member.clone()
     };
-    pool.tell(&[failed]);
-    let critical = |running: &Running| running.status("c1") == Some(Status::Critical);
+    pool.set_members(&[failed]);
+    let critical = |running: &TestLeader| running.status("c1") == Some(Status::Critical);
     running.eventually(critical).await;
     let left = Member {
         status: MemberStatus::Left,
         ..member
     };
-    pool.tell(&[left]);
+    pool.set_members(&[left]);
     running
         .eventually(|running| running.node("c1").is_none())
         .await;
@@ -166,26 +166,26 @@ fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
 }
 
 #[tokio::test]
-async fn a_rumour_of_a_failure_changes_nothing_while_the_member_answers() {
+async fn gossiped_failure_is_ignored_while_member_responds() {
     let members = ["living", "dead"].map(client);
-    let pool = Told::new(&members);
-    let running = running(NEVER, &pool).await;
+    let pool = FakePool::new(&members);
+    let running = start_leader(NEVER, &pool).await;
     running.eventually(|it| it.node("dead").is_some()).await;
-    pool.tell(&with_status(&members, &[MemberStatus::Failed; 2]));
-    let critical = |it: &Running| it.status("dead") == Some(Status::Critical);
+    pool.set_members(&with_status(&members, &[MemberStatus::Failed; 2]));
+    let critical = |it: &TestLeader| it.status("dead") == Some(Status::Critical);
     running.eventually(critical).await;
     assert_eq!(running.status("living"), Some(Status::Passing));
     running.stop().await;
 }
 
 #[tokio::test]
-async fn a_new_leader_verifies_what_gossip_told_it_before() {
+async fn new_leader_verifies_earlier_gossip() {
     use MemberStatus::{Failed, Left};
     let members = ["living1", "living2", "dead", "gone"].map(client);
-    let running = running(NEVER, &Told::new(&members)).await;
+    let running = start_leader(NEVER, &FakePool::new(&members)).await;
     running.eventually(|it| it.node("gone").is_some()).await;
-    let outdated = Told::new(&with_status(&members, &[Failed, Left, Failed, Left]));
-    let (reader, began) = (running.reader.clone(), clock::now());
+    let outdated = FakePool::new(&with_status(&members, &[Failed, Left, Failed, Left]));
+    let (reader, started) = (running.reader.clone(), clock::now());
     start(
         config(NEVER),
         outdated,
@@ -196,7 +196,7 @@ async fn a_new_leader_verifies_what_gossip_told_it_before() {
     running
         .eventually(|it| it.status("dead") == Some(Status::Critical) && it.node("gone").is_none())
         .await;
-    assert!(began.elapsed() >= Duration::from_secs(4));
+    assert!(started.elapsed() >= Duration::from_secs(4));
     for name in ["living1", "living2"] {
         assert_eq!(running.status(name), Some(Status::Passing));
     }
@@ -204,9 +204,9 @@ async fn a_new_leader_verifies_what_gossip_told_it_before() {
 }
 
 #[tokio::test]
-async fn what_others_change_is_put_right_without_a_change_of_members() {
-    let pool = Told::new(&[client("c1")]);
-    let running = running(Duration::from_millis(20), &pool).await;
+async fn periodic_round_repairs_outside_changes() {
+    let pool = FakePool::new(&[client("c1")]);
+    let running = start_leader(Duration::from_millis(20), &pool).await;
     running
         .eventually(|running| running.node("c1").is_some())
         .await;
@@ -223,31 +223,31 @@ async fn what_others_change_is_put_right_without_a_change_of_members() {
 async fn a_large_pool_takes_many_commands() {
     let names = (0..1_000).map(|number| format!("c{number}"));
     let members: Vec<_> = names.map(|name| client(&name)).collect();
-    let pool = Told::new(&members);
-    let running = running(NEVER, &pool).await;
+    let pool = FakePool::new(&members);
+    let running = start_leader(NEVER, &pool).await;
     running
         .eventually(|running| running.node("c999").is_some())
         .await;
     assert_eq!(running.reader.catalog().nodes().count(), 1_000);
     // The first is at index 2.
     let commands = running.reader.applied().0 - 1;
-    assert_eq!(commands, 1_000_u64.div_ceil(OPERATIONS_MAX as u64));
+    assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));
     running.stop().await;
 }
 
 #[tokio::test]
 async fn nothing_is_proposed_where_nothing_differs() {
-    let pool = Told::new(&[client("c1")]);
-    let running = running(NEVER, &pool).await;
+    let pool = FakePool::new(&[client("c1")]);
+    let running = start_leader(NEVER, &pool).await;
     running
         .eventually(|running| running.node("c1").is_some())
         .await;
     let applied = running.reader.applied();
     // The second member's node proves that the previous round has run.
     let members = pool.members();
-    pool.tell(&members);
+    pool.set_members(&members);
     let more: Vec<_> = members.iter().cloned().chain([client("c2")]).collect();
-    pool.tell(&more);
+    pool.set_members(&more);
     running
         .eventually(|running| running.node("c2").is_some())
         .await;
@@ -256,9 +256,9 @@ async fn nothing_is_proposed_where_nothing_differs() {
 }
 
 #[tokio::test]
-async fn a_refusal_for_one_node_does_not_hold_up_the_others() {
-    let pool = Told::new(&[]);
-    let running = running(NEVER, &pool).await;
+async fn rejection_for_one_node_does_not_block_others() {
+    let pool = FakePool::new(&[]);
+    let running = start_leader(NEVER, &pool).await;
     let reconciler = Reconciler::new(
         config(NEVER),
         pool,
@@ -268,7 +268,7 @@ async fn a_refusal_for_one_node_does_not_hold_up_the_others() {
     let node = |name: &str, check: Option<&str>| {
         let of_service = check.map(|service| herald_types::Check {
             service_id: Some(service.parse().unwrap()),
-            ..entry::health(true)
+            ..entries::serf_health_check(true)
         });
         Operation::Register(Box::new(catalog::Registration {
             node: Node {
@@ -293,16 +293,16 @@ async fn a_refusal_for_one_node_does_not_hold_up_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_could_not_be_written_is_tried_again_ever_later() {
-    let pool = Told::new(&[client("c1")]);
+async fn failed_write_is_retried_with_backoff() {
+    let pool = FakePool::new(&[client("c1")]);
     let raft_tasks = Tasks::new();
     let (writer, reader) = store::open_server();
     let metrics = Metrics::new();
-    let proposer = raft::alone(writer, &metrics, &raft_tasks).await;
+    let proposer = raft::start_single_node(writer, &metrics, &raft_tasks).await;
     // Stop Raft, so that no command can commit.
     assert!(raft_tasks.stop(Duration::from_secs(10)).await);
-    let counted = Counted(pool, Arc::default());
-    let looks = Arc::clone(&counted.1);
+    let counted = CountingPool(pool, Arc::default());
+    let reads = Arc::clone(&counted.1);
     let tasks = Tasks::new();
     let mut reconciler = Reconciler::new(config(NEVER), counted, reader, proposer);
     // Act as a server that has not yet noticed that it lost leadership.
@@ -310,14 +310,14 @@ async fn what_could_not_be_written_is_tried_again_ever_later() {
     // Backoffs of 100 ms, 200 ms, 400 ms …: eight rounds, the last after 12.7 s. The members are
     // also read once when leadership starts.
     tokio::time::sleep(Duration::from_secs(13)).await;
-    assert_eq!(looks.load(std::sync::atomic::Ordering::Relaxed), 1 + 8);
+    assert_eq!(reads.load(std::sync::atomic::Ordering::Relaxed), 1 + 8);
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 
 /// Counts how often the members were read.
-struct Counted(Told, Arc<std::sync::atomic::AtomicUsize>);
+struct CountingPool(FakePool, Arc<std::sync::atomic::AtomicUsize>);
 
-impl Members for Counted {
+impl MemberSource for CountingPool {
     fn members(&self) -> Arc<[Member]> {
         self.1.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         self.0.members()
@@ -328,12 +328,12 @@ impl Members for Counted {
 }
 
 #[tokio::test]
-async fn unknown_nodes_go_only_once_the_pool_had_time_to_know_them() {
-    let running = running(NEVER, &Told::new(&[client("c1")])).await;
+async fn unknown_nodes_are_reaped_only_after_grace_period() {
+    let running = start_leader(NEVER, &FakePool::new(&[client("c1")])).await;
     running
         .eventually(|running| running.node("c1").is_some())
         .await;
-    let (members, config) = (Told::new(&[]), config(Duration::from_millis(20)));
+    let (members, config) = (FakePool::new(&[]), config(Duration::from_millis(20)));
     let (reader, proposer) = (running.reader.clone(), running.raft.clone());
     let mut reconciler = Reconciler::new(
         config.clone(),
@@ -341,7 +341,7 @@ async fn unknown_nodes_go_only_once_the_pool_had_time_to_know_them() {
         reader.clone(),
         proposer.clone(),
     );
-    reconciler.round(false).await.unwrap();
+    reconciler.reconcile(false).await.unwrap();
     assert!(running.node("c1").is_some());
     start(config, members, reader, &proposer, &running.tasks);
     running
@@ -352,9 +352,9 @@ async fn unknown_nodes_go_only_once_the_pool_had_time_to_know_them() {
 
 /// Nodes copied from a Consul catalog also have `serfHealth`.
 #[tokio::test]
-async fn only_what_once_was_a_member_is_removed_from_the_catalog() {
-    let pool = Told::new(&[]);
-    let running = running(Duration::from_millis(20), &pool).await;
+async fn only_former_members_are_reaped() {
+    let pool = FakePool::new(&[]);
+    let running = start_leader(Duration::from_millis(20), &pool).await;
     let node = |name: &str| {
         Operation::Register(Box::new(catalog::Registration {
             node: Node {
@@ -363,7 +363,7 @@ async fn only_what_once_was_a_member_is_removed_from_the_catalog() {
             },
             skip_node_update: false,
             service: None,
-            checks: vec![entry::health(true)],
+            checks: vec![entries::serf_health_check(true)],
         }))
     };
     let command = Command::new(0, vec![node("copied"), node("c1")]);
@@ -377,18 +377,18 @@ async fn only_what_once_was_a_member_is_removed_from_the_catalog() {
 }
 
 #[test]
-fn a_name_is_complained_about_once_as_long_as_it_stays() {
+fn invalid_name_is_logged_once_while_present() {
     let mut known = Vec::new();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let all: Vec<String> = names(&["a", "b"]);
-    assert_eq!(news(&mut known, all.clone()), all);
-    assert_eq!(news(&mut known, names(&["c", "b"])), ["c"]);
-    assert_eq!(news(&mut known, names(&[])), [""; 0]);
-    assert_eq!(news(&mut known, names(&["b"])), ["b"]);
+    assert_eq!(replace_and_diff(&mut known, all.clone()), all);
+    assert_eq!(replace_and_diff(&mut known, names(&["c", "b"])), ["c"]);
+    assert_eq!(replace_and_diff(&mut known, names(&[])), [""; 0]);
+    assert_eq!(replace_and_diff(&mut known, names(&["b"])), ["b"]);
 }
 
 #[test]
-fn commands_are_bounded_but_not_cut_within_a_node() {
+fn batches_are_bounded_but_never_split_a_node() {
     let many = |name: &str, count: usize| vec![deregistration(name); count];
     let lengths = |operations: &[Operation]| -> Vec<usize> {
         batches(operations)
@@ -406,16 +406,16 @@ fn commands_are_bounded_but_not_cut_within_a_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_silence_the_members_have_time_to_be_heard_again() {
-    let mut cut_off = CutOff::default();
-    assert!(!cut_off.note(false) && !cut_off.lasts());
-    assert!(cut_off.note(true) && !cut_off.note(true));
+async fn isolation_outlasts_silence_by_grace_period() {
+    let mut cut_off = Isolation::default();
+    assert!(!cut_off.observe(false) && !cut_off.is_active());
+    assert!(cut_off.observe(true) && !cut_off.observe(true));
     tokio::time::advance(Duration::from_secs(600)).await;
-    assert!(!cut_off.note(true));
+    assert!(!cut_off.observe(true));
     for (seconds, lasts) in [(0, true), (34, true), (1, false), (60, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
-        assert!(!cut_off.note(false));
-        assert_eq!(cut_off.lasts(), lasts);
+        assert!(!cut_off.observe(false));
+        assert_eq!(cut_off.is_active(), lasts);
     }
-    assert!(cut_off.note(true) && cut_off.lasts());
+    assert!(cut_off.observe(true) && cut_off.is_active());
 }

@@ -16,15 +16,15 @@ use herald_base::clock;
 use herald_store::catalog::Catalog;
 use herald_types::{Member, MemberStatus};
 
-use crate::members::Members;
+use crate::members::MemberSource;
 
 /// Minimum interval between two pings to one member.
-const INTERVAL: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive pings that a member must miss if its gossip status is distrusted. A network that has
 /// just healed loses the first ones.
 const DISTRUSTED_MISSES: u32 = 5;
 /// Maximum pings in flight. Each uses a socket.
-const PINGS_MAX: usize = 64;
+const MAX_PINGS: usize = 64;
 
 /// The verification state of one leadership.
 #[derive(Debug, Default)]
@@ -61,16 +61,16 @@ impl Verifier {
     }
 
     /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.
-    pub(super) async fn ping(&mut self, pool: &impl Members, members: &[&Member]) -> bool {
+    pub(super) async fn ping(&mut self, pool: &impl MemberSource, members: &[&Member]) -> bool {
         let now = clock::now();
         let last = |member: &Member| self.pings.get(&member.name).map(|ping| ping.0);
         let due: Vec<_> = (members.iter().copied())
-            .filter(|member| last(member).is_none_or(|last| last + INTERVAL <= now))
-            .k_smallest_by_key(PINGS_MAX, |member| last(member))
+            .filter(|member| last(member).is_none_or(|last| last + PING_INTERVAL <= now))
+            .k_smallest_by_key(MAX_PINGS, |member| last(member))
             .collect();
         let mut pings = Vec::new();
         for member in &due {
-            pings.push(pool.answers(member));
+            pings.push(pool.answers_ping(member));
         }
         for (member, has_answered) in due.iter().zip(join_all(pings).await) {
             let ping = self.pings.entry(member.name.clone()).or_insert((now, 0));
@@ -95,7 +95,7 @@ impl Verifier {
         } else {
             // A leave comes from the member itself. A node marked unreachable has already missed
             // the pings of a majority of the servers, and the leader's since.
-            u32::from(!has_left && !entry.doubted)
+            u32::from(!has_left && !entry.unreachable)
         }
     }
 }

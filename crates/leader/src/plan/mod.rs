@@ -10,7 +10,7 @@ use herald_gossip::tags::{self, Role, Server};
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use herald_types::{Check, Member, MemberStatus, Node, NodeId, NodeName, SERVERS_SERVICE, Service};
 
-use super::{Config, entry};
+use super::{ReconcilerConfig, entries};
 
 /// The changes that bring the catalog in line with the pool.
 #[derive(Debug, Default)]
@@ -18,13 +18,13 @@ pub(super) struct Plan {
     /// The operations in order. Those of one node are adjacent.
     pub(super) operations: Vec<Operation>,
     /// Members whose names are not valid node names.
-    pub(super) unusable: Vec<String>,
+    pub(super) invalid_names: Vec<String>,
 }
 
 /// The state of a name in the pool. Of two members whose names differ only by case, the later
 /// variant wins.
 #[derive(Clone, Copy)]
-enum Place<'a> {
+enum Presence<'a> {
     /// The member has left.
     Left,
     /// The member has failed.
@@ -35,7 +35,7 @@ enum Place<'a> {
     Alive(&'a Member, Option<NodeId>),
 }
 
-impl Place<'_> {
+impl Presence<'_> {
     fn rank(&self) -> u8 {
         match self {
             Self::Left => 0,
@@ -49,76 +49,79 @@ impl Place<'_> {
 /// Compares `members` with `catalog`. A node unknown to the pool is removed if `was_member` returns
 /// true for it; the others were registered through the API.
 pub(super) fn plan(
-    config: &Config,
+    config: &ReconcilerConfig,
     members: &[Member],
     catalog: &Catalog,
-    member_once: &dyn Fn(&NodeName) -> bool,
+    was_member: &dyn Fn(&NodeName) -> bool,
 ) -> Plan {
     let mut plan = Plan::default();
-    let mut places = BTreeMap::new();
+    let mut presences = BTreeMap::new();
     for member in members {
-        let Some(place) = place(config, member) else {
+        let Some(presence) = classify(config, member) else {
             continue;
         };
         let Ok(name) = member.name.parse::<NodeName>() else {
-            if !matches!(place, Place::Untouched) {
-                plan.unusable.push(member.name.clone());
+            if !matches!(presence, Presence::Untouched) {
+                plan.invalid_names.push(member.name.clone());
             }
             continue;
         };
-        let before = places.get(&name).map_or(0, Place::rank);
-        if place.rank() >= before {
+        let before = presences.get(&name).map_or(0, Presence::rank);
+        if presence.rank() >= before {
             // `insert` would keep the old spelling of an equal key.
-            places.remove(&name);
-            places.insert(name, place);
+            presences.remove(&name);
+            presences.insert(name, presence);
         }
     }
     let own = config.node.name.clone();
-    places.entry(own).or_insert(Place::Untouched);
+    presences.entry(own).or_insert(Presence::Untouched);
     let planner = Planner {
         config,
         catalog,
-        owners: owners(&places, catalog),
-        places,
-        alive: entry::health(true),
-        failed: entry::health(false),
+        owners: id_owners(&presences, catalog),
+        presences,
+        alive: entries::serf_health_check(true),
+        failed: entries::serf_health_check(false),
     };
-    planner.lost(member_once, &mut plan.operations);
-    planner.found(&mut plan.operations);
+    planner.plan_absent(was_member, &mut plan.operations);
+    planner.plan_alive(&mut plan.operations);
     plan
 }
 
 /// Classifies a member. Returns `None` for servers that are not herald and for other spellings of
 /// this node's name, which the catalog ignores.
-fn place<'a>(config: &Config, member: &'a Member) -> Option<Place<'a>> {
+fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presence<'a>> {
     let own_name = config.node.name.as_str();
     let own = member.name == own_name;
-    let alike = member.name.eq_ignore_ascii_case(own_name);
-    if !own && (alike || tags::is_foreign_server(&member.tags)) {
+    let same_ignoring_case = member.name.eq_ignore_ascii_case(own_name);
+    if !own && (same_ignoring_case || tags::is_non_herald_server(&member.tags)) {
         return None;
     }
-    let has_node = match Role::of(&member.tags) {
-        Role::Server => Server::of(member).is_some_and(|server| server.is_herald()),
+    let has_node = match Role::from_tags(&member.tags) {
+        Role::Server => Server::from_member(member).is_some_and(|server| server.is_herald()),
         Role::Client => true,
         Role::Unknown => false,
     };
-    let here = member.tags.get("dc").map(String::as_str) == Some(config.datacenter.as_str());
+    let is_local_dc = member.tags.get("dc").map(String::as_str) == Some(config.datacenter.as_str());
     Some(match member.status {
-        _ if !(has_node && here) => Place::Untouched,
-        MemberStatus::Alive if own => Place::Alive(member, config.node.id),
-        MemberStatus::Alive => Place::Alive(member, tags::node_id(member)),
-        MemberStatus::Failed if !own => Place::Failed,
-        MemberStatus::Left if !own => Place::Left,
-        _ => Place::Untouched,
+        _ if !(has_node && is_local_dc) => Presence::Untouched,
+        MemberStatus::Alive if own => Presence::Alive(member, config.node.id),
+        MemberStatus::Alive => Presence::Alive(member, tags::node_id(member)),
+        MemberStatus::Failed if !own => Presence::Failed,
+        MemberStatus::Left if !own => Presence::Left,
+        _ => Presence::Untouched,
     })
 }
 
 /// Maps each ID of an alive member to one name. If several advertise the same ID, the one whose
 /// node already has it wins.
-fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &Catalog) -> HashMap<NodeId, NodeName> {
+fn id_owners(
+    presences: &BTreeMap<NodeName, Presence<'_>>,
+    catalog: &Catalog,
+) -> HashMap<NodeId, NodeName> {
     let mut owners = HashMap::new();
-    for (name, place) in places {
-        let Place::Alive(_, Some(id)) = place else {
+    for (name, presence) in presences {
+        let Presence::Alive(_, Some(id)) = presence else {
             continue;
         };
         let stored = catalog.node_by_id(*id);
@@ -132,9 +135,9 @@ fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &Catalog) -> HashMap<
 }
 
 struct Planner<'a> {
-    config: &'a Config,
+    config: &'a ReconcilerConfig,
     catalog: &'a Catalog,
-    places: BTreeMap<NodeName, Place<'a>>,
+    presences: BTreeMap<NodeName, Presence<'a>>,
     owners: HashMap<NodeId, NodeName>,
     alive: Check,
     failed: Check,
@@ -143,17 +146,17 @@ struct Planner<'a> {
 impl Planner<'_> {
     /// Plans the changes for members that failed or left. These come first, since DNS still returns
     /// them.
-    fn lost(&self, member_once: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
-        for (name, place) in &self.places {
+    fn plan_absent(&self, was_member: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
+        for (name, presence) in &self.presences {
             let entry = self.catalog.node(name);
             let Some(entry) = entry.filter(|entry| !self.is_renamed(entry)) else {
                 continue;
             };
-            match place {
-                Place::Failed if !has_check(entry, &self.failed) => {
-                    operations.push(with_check(entry, &self.failed));
+            match presence {
+                Presence::Failed if !has_check(entry, &self.failed) => {
+                    operations.push(set_check(entry, &self.failed));
                 }
-                Place::Left => operations.push(gone(entry)),
+                Presence::Left => operations.push(deregister(entry)),
                 _ => {}
             }
         }
@@ -161,34 +164,34 @@ impl Planner<'_> {
             let name = &entry.node.name;
             let has_health = entry.check(&self.alive.id).is_some();
             has_health
-                && !self.places.contains_key(name)
+                && !self.presences.contains_key(name)
                 && !self.is_renamed(entry)
-                && member_once(name)
+                && was_member(name)
         };
         let unknown = self.catalog.nodes().filter(unknown);
-        operations.extend(unknown.map(|entry| gone(entry)));
+        operations.extend(unknown.map(|entry| deregister(entry)));
     }
 
     /// Plans the changes for alive members. Renames come first, so that the old name is free for
     /// its new owner.
-    fn found(&self, operations: &mut Vec<Operation>) {
+    fn plan_alive(&self, operations: &mut Vec<Operation>) {
         let mut in_place = Vec::new();
-        for (name, place) in &self.places {
-            let Place::Alive(member, id) = place else {
+        for (name, presence) in &self.presences {
+            let Presence::Alive(member, id) = presence else {
                 continue;
             };
             let id = id.filter(|id| self.owners.get(id) == Some(name));
             match self.catalog.node(name) {
                 None => operations.push(self.add(name, member, id)),
                 Some(entry) if self.is_placeholder(entry, id) => {
-                    operations.push(gone(entry));
+                    operations.push(deregister(entry));
                     operations.push(self.add(name, member, id));
                 }
                 Some(entry) => in_place.push((entry, *member, id)),
             }
         }
         for (entry, member, id) in in_place {
-            self.keep(entry, member, id, operations);
+            self.update(entry, member, id, operations);
         }
     }
 
@@ -203,7 +206,7 @@ impl Planner<'_> {
     }
 
     /// Updates an existing node.
-    fn keep(
+    fn update(
         &self,
         entry: &NodeEntry,
         member: &Member,
@@ -220,15 +223,16 @@ impl Planner<'_> {
         let stored = entry
             .instance(&id_of_service)
             .map(|stored| &*stored.service);
-        if wanted.is_none() && stored.is_some_and(entry::is_servers_service) {
+        if wanted.is_none() && stored.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), id_of_service);
             operations.push(Operation::Deregister(service));
         }
         let service = wanted.filter(|wanted| stored != Some(wanted));
         let node = self.node(name, member, id);
         // Until the node's agent has registered it, the pool has the best address.
-        let moved =
-            is_bare(entry) && entry.node.id == node.id && entry.node.address != node.address;
+        let moved = is_leader_created(entry)
+            && entry.node.id == node.id
+            && entry.node.address != node.address;
         if moved || service.is_some() || !has_check(entry, &self.alive) {
             operations.push(Operation::from(Registration {
                 node,
@@ -249,7 +253,7 @@ impl Planner<'_> {
     ) -> impl Iterator<Item = Operation> {
         // The catalog reassigns a name only from a dead node. This one is dead: the pool's only
         // member with that name is another machine.
-        let dead = (!has_check(entry, &self.failed)).then(|| with_check(entry, &self.failed));
+        let dead = (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed));
         let taken = Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
             skip_node_update: false,
@@ -266,15 +270,15 @@ impl Planner<'_> {
         let mut instances = entry.instances();
         other.is_some()
             && entry.node.id.is_none()
-            && instances.all(|instance| entry::is_servers_service(&instance.service))
+            && instances.all(|instance| entries::is_servers_service(&instance.service))
     }
 
     /// Returns whether an alive member now uses this node's ID under another name.
     fn is_renamed(&self, entry: &NodeEntry) -> bool {
         let owner = entry.node.id.and_then(|id| self.owners.get(&id));
         owner.is_some_and(|owner| {
-            let there = self.catalog.node(owner);
-            *owner != entry.node.name && there.is_none_or(|there| there.node.id.is_some())
+            let existing = self.catalog.node(owner);
+            *owner != entry.node.name && existing.is_none_or(|existing| existing.node.id.is_some())
         })
     }
 
@@ -297,13 +301,13 @@ fn is_taken_over(entry: &NodeEntry, id: Option<NodeId>) -> bool {
 
 /// Returns whether the leader created this node. An agent adds addresses and metadata to its own
 /// node, and external nodes have no ID.
-fn is_bare(entry: &NodeEntry) -> bool {
+fn is_leader_created(entry: &NodeEntry) -> bool {
     let node = &entry.node;
     node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()
 }
 
 fn service(member: &Member) -> Option<Service> {
-    Server::of(member).map(|server| entry::servers_service(member, &server))
+    Server::from_member(member).map(|server| entries::servers_service(member, &server))
 }
 
 fn has_check(entry: &NodeEntry, check: &Check) -> bool {
@@ -313,7 +317,7 @@ fn has_check(entry: &NodeEntry, check: &Check) -> bool {
 
 /// Sets a check on an existing node. Omits the node ID, so that it cannot rename another node if
 /// this one was removed or renamed meanwhile.
-fn with_check(entry: &NodeEntry, check: &Check) -> Operation {
+fn set_check(entry: &NodeEntry, check: &Check) -> Operation {
     Operation::from(Registration {
         node: Node::new(entry.node.name.clone(), entry.node.address.clone()),
         skip_node_update: true,
@@ -322,7 +326,7 @@ fn with_check(entry: &NodeEntry, check: &Check) -> Operation {
     })
 }
 
-fn gone(entry: &NodeEntry) -> Operation {
+fn deregister(entry: &NodeEntry) -> Operation {
     Operation::Deregister(Deregistration::Node(entry.node.name.clone()))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Long, since each rule is shown with the members before and after it, and all share one leader.
 
-use herald_gossip::tags::{Agent, AgentServer};
+use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_store as store;
 use herald_store::{Command, Outcome, Reader, Writer};
 use herald_types::{Address, Index, Meta, Status};
@@ -16,16 +16,16 @@ fn id(number: u8) -> NodeId {
 }
 
 fn member(name: &str, number: u8, server: bool) -> Member {
-    let server = server.then_some(AgentServer {
+    let server = server.then_some(ServerTags {
         port: 8300,
         wan_join_port: None,
         bootstrap: false,
         expect: 3,
         tls: false,
-        commands: 3,
+        max_command_kind: 3,
     });
     // A member name need not be a valid node name.
-    let agent = Agent {
+    let agent = AgentTags {
         node: "any".parse().unwrap(),
         id: id(number),
         datacenter: "dc1".parse().unwrap(),
@@ -56,19 +56,19 @@ fn consul_server(name: &str, number: u8) -> Member {
     member
 }
 
-fn with(mut member: Member, name: &str, value: &str) -> Member {
+fn with_tag(mut member: Member, name: &str, value: &str) -> Member {
     std::sync::Arc::make_mut(&mut member.tags).insert(name.into(), value.into());
     member
 }
 
-fn now(mut member: Member, status: MemberStatus) -> Member {
+fn with_status(mut member: Member, status: MemberStatus) -> Member {
     member.status = status;
     member
 }
 
 /// The leader `s1`, its pool and a catalog.
 struct Leader {
-    config: Config,
+    config: ReconcilerConfig,
     writer: Writer,
     reader: Reader,
     last: Index,
@@ -82,7 +82,7 @@ impl Leader {
             meta: Meta::from_pairs([("rack".into(), "7".into())]),
             ..Node::new("s1".parse().unwrap(), Address::from_text("10.0.0.1"))
         };
-        let config = Config {
+        let config = ReconcilerConfig {
             node,
             datacenter: "dc1".parse().unwrap(),
             interval: std::time::Duration::from_secs(60),
@@ -100,7 +100,7 @@ impl Leader {
     }
 
     /// Applies the plan, and asserts that a second plan is empty.
-    fn follow(&mut self, members: &[Member]) {
+    fn reconcile(&mut self, members: &[Member]) {
         let operations = self.plan(members, true).operations;
         self.apply(operations);
         assert_eq!(self.plan(members, true).operations, []);
@@ -136,7 +136,7 @@ impl Leader {
     }
 
     /// Registers a service without checks, as the node's agent would.
-    fn run(&mut self, name: &str, service: &str) {
+    fn register_service(&mut self, name: &str, service: &str) {
         let node = (*self.entry(name).unwrap().node).clone();
         let service = Service {
             id: service.parse().unwrap(),
@@ -152,7 +152,7 @@ impl Leader {
         })]);
     }
 
-    fn runs(&self, name: &str) -> Vec<String> {
+    fn service_ids(&self, name: &str) -> Vec<String> {
         let entry = self.entry(name);
         let entry = entry.iter().flat_map(|entry| entry.instances());
         entry
@@ -169,9 +169,9 @@ const ALIVE: &str = "Agent alive and reachable";
 const FAILED: &str = "Agent not live or unreachable";
 
 #[test]
-fn members_that_are_alive_have_nodes_with_their_health() {
+fn alive_members_get_nodes_with_serf_health() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("c1", 2)]);
+    leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     assert_eq!(leader.names(), ["c1", "s1"]);
     let node = &leader.entry("c1").unwrap().node;
     assert_eq!(
@@ -186,12 +186,12 @@ fn members_that_are_alive_have_nodes_with_their_health() {
 }
 
 #[test]
-fn servers_have_their_service_and_clients_have_not() {
+fn only_servers_get_the_consul_service() {
     let mut leader = Leader::new();
-    let replica = with(with(server("s2", 2), "nonvoter", "1"), "port", "8400");
-    leader.follow(&[server("s1", 1), replica, client("c1", 3)]);
-    assert_eq!(leader.runs("s1"), ["consul"]);
-    assert_eq!(leader.runs("c1"), Vec::<String>::new());
+    let replica = with_tag(with_tag(server("s2", 2), "nonvoter", "1"), "port", "8400");
+    leader.reconcile(&[server("s1", 1), replica, client("c1", 3)]);
+    assert_eq!(leader.service_ids("s1"), ["consul"]);
+    assert_eq!(leader.service_ids("c1"), Vec::<String>::new());
     let entry = leader.entry("s2").unwrap();
     let service = &entry.instances().next().unwrap().service;
     assert_eq!((service.name.as_str(), service.port), ("consul", 8400));
@@ -208,51 +208,54 @@ fn servers_have_their_service_and_clients_have_not() {
 }
 
 #[test]
-fn a_server_that_says_something_else_has_its_service_changed() {
+fn server_service_follows_tag_changes() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), server("s2", 2)]);
-    leader.follow(&[server("s1", 1), with(server("s2", 2), "port", "8400")]);
+    leader.reconcile(&[server("s1", 1), server("s2", 2)]);
+    leader.reconcile(&[server("s1", 1), with_tag(server("s2", 2), "port", "8400")]);
     let entry = leader.entry("s2").unwrap();
     assert_eq!(entry.instances().next().unwrap().service.port, 8400);
     // The member is no longer a server.
-    leader.run("s2", "web");
-    leader.follow(&[server("s1", 1), client("s2", 2)]);
-    assert_eq!(leader.runs("s2"), ["web"]);
+    leader.register_service("s2", "web");
+    leader.reconcile(&[server("s1", 1), client("s2", 2)]);
+    assert_eq!(leader.service_ids("s2"), ["web"]);
 }
 
 #[test]
-fn a_service_of_that_name_that_a_client_registered_stays() {
+fn client_registered_consul_service_stays() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
-    leader.follow(&members);
-    leader.run("c1", "consul");
-    leader.follow(&members);
-    assert_eq!(leader.runs("c1"), ["consul"]);
+    leader.reconcile(&members);
+    leader.register_service("c1", "consul");
+    leader.reconcile(&members);
+    assert_eq!(leader.service_ids("c1"), ["consul"]);
 }
 
 #[test]
-fn what_the_agent_says_of_its_node_stays() {
+fn agent_registered_node_fields_are_preserved() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
-    leader.follow(&members);
-    let said = Node {
+    leader.reconcile(&members);
+    let registered = Node {
         id: Some(id(2)),
         meta: Meta::from_pairs([("rack".into(), "9".into())]),
         ..Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.77"))
     };
     leader.apply(vec![Operation::from(Registration {
-        node: said.clone(),
+        node: registered.clone(),
         skip_node_update: false,
         service: None,
         checks: Vec::new(),
     })]);
-    leader.follow(&[server("s1", 1), now(client("c1", 2), MemberStatus::Failed)]);
-    leader.follow(&members);
-    assert_eq!(*leader.entry("c1").unwrap().node, said);
+    leader.reconcile(&[
+        server("s1", 1),
+        with_status(client("c1", 2), MemberStatus::Failed),
+    ]);
+    leader.reconcile(&members);
+    assert_eq!(*leader.entry("c1").unwrap().node, registered);
 }
 
 #[test]
-fn a_node_moves_with_its_member_until_its_agent_has_spoken() {
+fn node_address_follows_member_until_agent_registers() {
     let mut leader = Leader::new();
     let at = |last| {
         let mut member = client("c1", 2);
@@ -260,11 +263,11 @@ fn a_node_moves_with_its_member_until_its_agent_has_spoken() {
         [server("s1", 1), member]
     };
     let address = |leader: &Leader| leader.entry("c1").unwrap().node.address.clone();
-    leader.follow(&at(1));
-    leader.run("c1", "web");
-    leader.follow(&at(2));
+    leader.reconcile(&at(1));
+    leader.register_service("c1", "web");
+    leader.reconcile(&at(2));
     assert_eq!(address(&leader), Address::from_text("10.0.9.2"));
-    assert_eq!(leader.runs("c1"), ["web"]);
+    assert_eq!(leader.service_ids("c1"), ["web"]);
     // An explicitly registered address is preserved.
     let named = Node {
         id: Some(id(2)),
@@ -277,18 +280,21 @@ fn a_node_moves_with_its_member_until_its_agent_has_spoken() {
         service: None,
         checks: Vec::new(),
     })]);
-    leader.follow(&at(3));
+    leader.reconcile(&at(3));
     assert_eq!(address(&leader), Address::from_text("192.0.2.7"));
 }
 
 #[test]
-fn a_failed_member_whose_address_changes_is_moved_when_it_is_back() {
+fn failed_member_gets_new_address_on_return() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("c1", 2)]);
-    leader.follow(&[server("s1", 1), now(client("c1", 2), MemberStatus::Failed)]);
+    leader.reconcile(&[server("s1", 1), client("c1", 2)]);
+    leader.reconcile(&[
+        server("s1", 1),
+        with_status(client("c1", 2), MemberStatus::Failed),
+    ]);
     let mut back = client("c1", 2);
     back.address = "2001:db8::7".parse().unwrap();
-    leader.follow(&[server("s1", 1), back]);
+    leader.reconcile(&[server("s1", 1), back]);
     let node = &leader.entry("c1").unwrap().node;
     assert_eq!(node.address, Address::from_text("2001:db8::7"));
     assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
@@ -298,42 +304,42 @@ fn a_failed_member_whose_address_changes_is_moved_when_it_is_back() {
 fn a_member_that_fails_turns_critical_and_recovers() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
-    leader.follow(&members);
-    leader.run("c1", "web");
+    leader.reconcile(&members);
+    leader.register_service("c1", "web");
     let [own, other] = members.clone();
-    leader.follow(&[own, now(other, MemberStatus::Failed)]);
+    leader.reconcile(&[own, with_status(other, MemberStatus::Failed)]);
     assert_eq!(leader.health("c1"), Some((Status::Critical, FAILED.into())));
-    leader.follow(&members);
+    leader.reconcile(&members);
     assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
-    assert_eq!(leader.runs("c1"), ["web"]);
+    assert_eq!(leader.service_ids("c1"), ["web"]);
 }
 
 #[test]
-fn who_fails_or_leaves_without_ever_having_had_a_node_gets_none() {
+fn failed_or_left_member_gets_no_new_node() {
     let mut leader = Leader::new();
-    let failed = now(client("c1", 2), MemberStatus::Failed);
-    let left = now(client("c2", 3), MemberStatus::Left);
-    leader.follow(&[server("s1", 1), failed, left]);
+    let failed = with_status(client("c1", 2), MemberStatus::Failed);
+    let left = with_status(client("c2", 3), MemberStatus::Left);
+    leader.reconcile(&[server("s1", 1), failed, left]);
     assert_eq!(leader.names(), ["s1"]);
 }
 
 #[test]
-fn who_leaves_goes_and_who_is_about_to_stays() {
+fn left_member_is_removed_but_leaving_member_stays() {
     let mut leader = Leader::new();
     let all = [server("s1", 1), client("c1", 2), server("s2", 3)];
-    leader.follow(&all);
-    let status = |status| all.clone().map(|member| now(member, status));
-    leader.follow(&status(MemberStatus::Leaving));
-    leader.follow(&status(MemberStatus::None));
+    leader.reconcile(&all);
+    let status = |status| all.clone().map(|member| with_status(member, status));
+    leader.reconcile(&status(MemberStatus::Leaving));
+    leader.reconcile(&status(MemberStatus::None));
     assert_eq!(leader.names(), ["c1", "s1", "s2"]);
-    leader.follow(&status(MemberStatus::Left));
+    leader.reconcile(&status(MemberStatus::Left));
     assert_eq!(leader.names(), ["s1"]);
 }
 
 #[test]
 fn the_leader_never_loses_its_own_node() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1)]);
+    leader.reconcile(&[server("s1", 1)]);
     let before = consul_server("s1", 1);
     for status in [
         MemberStatus::None,
@@ -341,17 +347,17 @@ fn the_leader_never_loses_its_own_node() {
         MemberStatus::Left,
         MemberStatus::Failed,
     ] {
-        leader.follow(&[now(server("s1", 1), status)]);
-        leader.follow(&[now(before.clone(), status)]);
+        leader.reconcile(&[with_status(server("s1", 1), status)]);
+        leader.reconcile(&[with_status(before.clone(), status)]);
     }
-    leader.follow(&[]);
+    leader.reconcile(&[]);
     assert_eq!(leader.health("s1"), Some((Status::Passing, ALIVE.into())));
 }
 
 #[test]
-fn nodes_that_nobody_knows_any_more_go_if_they_were_members() {
+fn unknown_nodes_are_removed_if_they_were_members() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("c1", 2)]);
+    leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     let outside = Node::new("outside".parse().unwrap(), Address::from_text("192.0.2.1"));
     leader.apply(vec![Operation::from(Registration {
         node: outside,
@@ -361,7 +367,7 @@ fn nodes_that_nobody_knows_any_more_go_if_they_were_members() {
     })]);
     // Nothing is reaped before the pool can know its members.
     assert_eq!(leader.plan(&[server("s1", 1)], false).operations, []);
-    leader.follow(&[server("s1", 1)]);
+    leader.reconcile(&[server("s1", 1)]);
     assert_eq!(leader.names(), ["outside", "s1"]);
 }
 
@@ -370,43 +376,43 @@ fn only_agents_of_this_datacenter_have_nodes() {
     let mut leader = Leader::new();
     let mut plain = client("p1", 2);
     std::sync::Arc::make_mut(&mut plain.tags).clear();
-    leader.follow(&[
+    leader.reconcile(&[
         server("s1", 1),
         plain,
-        with(client("w1", 3), "role", "web"),
-        with(client("c1", 4), "dc", "dc2"),
-        with(server("s2", 5), "vsn", "two"),
+        with_tag(client("w1", 3), "role", "web"),
+        with_tag(client("c1", 4), "dc", "dc2"),
+        with_tag(server("s2", 5), "vsn", "two"),
         consul_server("s3", 6),
     ]);
     assert_eq!(leader.names(), ["s1"]);
 }
 
 #[test]
-fn a_node_whose_name_a_plain_agent_has_is_left_alone() {
+fn node_is_untouched_when_plain_serf_agent_has_its_name() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("c1", 2)]);
-    leader.follow(&[server("s1", 1), with(client("c1", 2), "role", "web")]);
+    leader.reconcile(&[server("s1", 1), client("c1", 2)]);
+    leader.reconcile(&[server("s1", 1), with_tag(client("c1", 2), "role", "web")]);
     assert_eq!(leader.names(), ["c1", "s1"]);
 }
 
 #[test]
-fn a_node_that_became_a_server_of_another_kind_goes() {
+fn node_that_became_consul_server_is_removed() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("c1", 2)]);
-    leader.follow(&[server("s1", 1), consul_server("c1", 2)]);
+    leader.reconcile(&[server("s1", 1), client("c1", 2)]);
+    leader.reconcile(&[server("s1", 1), consul_server("c1", 2)]);
     assert_eq!(leader.names(), ["s1"]);
 }
 
 #[test]
-fn a_rebuilt_machine_takes_over_the_node_of_its_name_at_once() {
+fn rebuilt_machine_takes_over_its_name_immediately() {
     for status in [MemberStatus::Alive, MemberStatus::Failed] {
         let mut leader = Leader::new();
         let members = [server("s1", 1), client("c1", 2)];
-        leader.follow(&members);
-        leader.run("c1", "web");
+        leader.reconcile(&members);
+        leader.register_service("c1", "web");
         let [own, old] = members;
-        leader.follow(&[own.clone(), now(old, status)]);
-        leader.follow(&[own, client("c1", 3)]);
+        leader.reconcile(&[own.clone(), with_status(old, status)]);
+        leader.reconcile(&[own, client("c1", 3)]);
         let node = &leader.entry("c1").unwrap().node;
         assert_eq!(
             (node.id, &node.address),
@@ -414,114 +420,117 @@ fn a_rebuilt_machine_takes_over_the_node_of_its_name_at_once() {
         );
         assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
         // The old services stay until the new agent registers its own.
-        assert_eq!(leader.runs("c1"), ["web"]);
+        assert_eq!(leader.service_ids("c1"), ["web"]);
     }
 }
 
 #[test]
-fn a_renamed_machine_keeps_its_node_and_what_runs_there() {
+fn renamed_machine_keeps_node_and_services() {
     for status in [MemberStatus::Failed, MemberStatus::Left] {
         let mut leader = Leader::new();
-        leader.follow(&[server("s1", 1), client("old", 2)]);
-        leader.run("old", "web");
-        let before = now(client("old", 2), status);
-        leader.follow(&[server("s1", 1), before, client("new", 2)]);
+        leader.reconcile(&[server("s1", 1), client("old", 2)]);
+        leader.register_service("old", "web");
+        let before = with_status(client("old", 2), status);
+        leader.reconcile(&[server("s1", 1), before, client("new", 2)]);
         assert_eq!(leader.names(), ["new", "s1"]);
-        assert_eq!(leader.runs("new"), ["web"]);
+        assert_eq!(leader.service_ids("new"), ["web"]);
         assert_eq!(leader.health("new"), Some((Status::Passing, ALIVE.into())));
     }
 }
 
 #[test]
-fn machines_that_exchange_their_names_end_up_with_them() {
+fn machines_can_swap_names() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("a", 2), client("b", 3)]);
-    leader.follow(&[server("s1", 1), client("a", 3), client("b", 2)]);
+    leader.reconcile(&[server("s1", 1), client("a", 2), client("b", 3)]);
+    leader.reconcile(&[server("s1", 1), client("a", 3), client("b", 2)]);
     let stored = |name| leader.entry(name).unwrap().node.id;
     assert_eq!((stored("a"), stored("b")), (Some(id(3)), Some(id(2))));
-    leader.follow(&[server("s1", 1), client("a", 2), client("c", 3)]);
+    leader.reconcile(&[server("s1", 1), client("a", 2), client("c", 3)]);
     assert_eq!(leader.names(), ["a", "c", "s1"]);
 }
 
 #[test]
-fn a_chain_of_new_names_ends_up_right() {
+fn chained_renames_converge() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("a", 2), client("c", 4)]);
-    leader.follow(&[server("s1", 1), client("b", 2), client("a", 4)]);
+    leader.reconcile(&[server("s1", 1), client("a", 2), client("c", 4)]);
+    leader.reconcile(&[server("s1", 1), client("b", 2), client("a", 4)]);
     let stored = |name| leader.entry(name).unwrap().node.id;
     assert_eq!(leader.names(), ["a", "b", "s1"]);
     assert_eq!((stored("a"), stored("b")), (Some(id(4)), Some(id(2))));
 }
 
 #[test]
-fn two_members_with_one_id_do_not_take_the_node_from_each_other() {
+fn duplicate_id_does_not_flap_between_members() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("b", 2)]);
-    leader.follow(&[server("s1", 1), client("a", 2), client("b", 2)]);
+    leader.reconcile(&[server("s1", 1), client("b", 2)]);
+    leader.reconcile(&[server("s1", 1), client("a", 2), client("b", 2)]);
     assert_eq!(leader.names(), ["a", "b", "s1"]);
     let stored = |name| leader.entry(name).unwrap().node.id;
     assert_eq!((stored("a"), stored("b")), (None, Some(id(2))));
 }
 
 #[test]
-fn a_node_without_an_id_is_that_of_the_member_with_its_name() {
+fn node_without_id_belongs_to_member_with_its_name() {
     let mut leader = Leader::new();
-    let there = Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.2"));
+    let existing = Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.2"));
     leader.apply(vec![Operation::from(Registration {
-        node: there.clone(),
+        node: existing.clone(),
         skip_node_update: false,
         service: None,
         checks: Vec::new(),
     })]);
-    leader.follow(&[server("s1", 1), client("c1", 2)]);
-    assert_eq!(*leader.entry("c1").unwrap().node, there);
+    leader.reconcile(&[server("s1", 1), client("c1", 2)]);
+    assert_eq!(*leader.entry("c1").unwrap().node, existing);
     assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
 }
 
 #[test]
 fn a_member_without_an_id_gets_a_node_without_one() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), with(client("c1", 2), "id", "?")]);
+    leader.reconcile(&[server("s1", 1), with_tag(client("c1", 2), "id", "?")]);
     assert_eq!(leader.entry("c1").unwrap().node.id, None);
 }
 
 #[test]
-fn of_two_names_that_differ_by_case_the_living_one_counts() {
+fn alive_member_wins_among_case_variants() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1), client("C1", 2)]);
-    let gone = now(client("C1", 2), MemberStatus::Left);
-    leader.follow(&[server("s1", 1), gone.clone(), client("c1", 2)]);
-    leader.follow(&[server("s1", 1), client("c1", 2), gone]);
+    leader.reconcile(&[server("s1", 1), client("C1", 2)]);
+    let gone = with_status(client("C1", 2), MemberStatus::Left);
+    leader.reconcile(&[server("s1", 1), gone.clone(), client("c1", 2)]);
+    leader.reconcile(&[server("s1", 1), client("c1", 2), gone]);
     assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
 }
 
 #[test]
-fn nobody_takes_this_node_with_another_spelling_of_its_name() {
+fn case_variant_cannot_take_over_leader_node() {
     let mut leader = Leader::new();
-    leader.follow(&[server("s1", 1)]);
-    leader.follow(&[client("S1", 2), server("s1", 1)]);
-    leader.follow(&[server("s1", 1), now(client("S1", 2), MemberStatus::Left)]);
+    leader.reconcile(&[server("s1", 1)]);
+    leader.reconcile(&[client("S1", 2), server("s1", 1)]);
+    leader.reconcile(&[
+        server("s1", 1),
+        with_status(client("S1", 2), MemberStatus::Left),
+    ]);
     assert_eq!(*leader.entry("s1").unwrap().node, leader.config.node);
-    assert_eq!(leader.runs("s1"), ["consul"]);
+    assert_eq!(leader.service_ids("s1"), ["consul"]);
 }
 
 #[test]
-fn a_machine_with_another_name_keeps_its_services_though_its_old_name_seemed_alive_first() {
+fn rename_keeps_services_when_old_name_fails_late() {
     let mut leader = Leader::new();
     let (own, old) = (server("s1", 1), client("old", 2));
-    leader.follow(&[own.clone(), old.clone()]);
-    leader.run("old", "web");
+    leader.reconcile(&[own.clone(), old.clone()]);
+    leader.register_service("old", "web");
     let new = client("new", 2);
-    leader.follow(&[own.clone(), old.clone(), new.clone()]);
+    leader.reconcile(&[own.clone(), old.clone(), new.clone()]);
     assert_eq!(leader.entry("new").unwrap().node.id, None);
-    leader.follow(&[own, now(old, MemberStatus::Failed), new]);
+    leader.reconcile(&[own, with_status(old, MemberStatus::Failed), new]);
     assert_eq!(leader.entry("new").unwrap().node.id, Some(id(2)));
-    assert_eq!(leader.runs("new"), ["web"]);
+    assert_eq!(leader.service_ids("new"), ["web"]);
     assert!(leader.entry("old").is_none());
 }
 
 #[test]
-fn names_that_no_node_can_have_are_told() {
+fn invalid_node_names_are_reported() {
     let leader = Leader::new();
     let long = "n".repeat(181);
     let plan = leader.plan(
@@ -529,10 +538,10 @@ fn names_that_no_node_can_have_are_told() {
             client("a..b", 2),
             client(&long, 3),
             client("c1", 4),
-            with(client("x..y", 5), "role", "web"),
+            with_tag(client("x..y", 5), "role", "web"),
         ],
         true,
     );
-    assert_eq!(plan.unusable, ["a..b".to_owned(), long]);
+    assert_eq!(plan.invalid_names, ["a..b".to_owned(), long]);
     assert_eq!(plan.operations.len(), 1);
 }

@@ -1,6 +1,6 @@
 //! Autopilot: on the leader, keeps the Raft membership in line with the servers in gossip.
 //!
-//! `plan` decides without I/O; `records` holds the leader's own observations. Changes are made one
+//! `plan` decides without I/O; `observations` holds the leader's own observations. Changes are made one
 //! at a time. A new server starts as a learner, and is promoted once it has kept up and its vote
 //! raises the cluster's fault tolerance. A server that has left is removed, and a dead one if that
 //! lowers the quorum. So a restart never costs a vote in a cluster of three or five without a
@@ -8,8 +8,8 @@
 //!
 //! **Invariant**: servers that are not herald, or belong to another datacenter, are never touched.
 
+mod observations;
 mod plan;
-mod records;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,79 +17,83 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_raft::{Change, Raft, Status};
+use herald_raft::{MembershipChange, Raft, Status};
 
+use self::observations::{ContactHistory, ProbeCache};
 use self::plan::plan;
-use self::records::{CallHistory, History};
 use super::duty::Duty;
 use super::members::changed;
-use super::{Members, OwnServer};
+use super::{LocalServer, MemberSource};
 
 /// Interval between evaluations while the passing of time may change the decision.
-const LOOK_SOON: Duration = Duration::from_millis(500);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between evaluations otherwise.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between two changes.
-const PACE: Duration = Duration::from_millis(100);
-/// Maximum backoff after a failed change. The backoff starts at [`PACE`].
-const RETRY_MAX: Duration = Duration::from_secs(5);
+const MIN_CHANGE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum backoff after a failed change. The backoff starts at [`MIN_CHANGE_INTERVAL`].
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout for committing a change.
-const CHANGE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum rejections logged per minute, since any member can invent many names.
-const REFUSALS_MAX: usize = 10;
+const MAX_REJECTIONS_PER_MINUTE: usize = 10;
 /// Interval at which a rejection that still applies is logged again.
-const REMIND: Duration = Duration::from_secs(600);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The duty that adds, promotes and removes servers.
-pub(super) struct Voters<M> {
-    pub(super) own: OwnServer,
+pub(super) struct VoterReconciler<M> {
+    pub(super) own: LocalServer,
     pub(super) members: M,
     pub(super) raft: Raft,
 }
 
-impl<M: Members> Duty for Voters<M> {
+impl<M: MemberSource> Duty for VoterReconciler<M> {
     async fn lead(&mut self) {
         let Self { own, members, raft } = &*self;
         let mut changes = members.members_changed();
-        let (mut history, mut called) = (History::default(), CallHistory::default());
-        let (mut refusals, mut retry) = (Refusals::default(), PACE);
+        let (mut history, mut probes) = (ContactHistory::default(), ProbeCache::default());
+        let (mut rejections, mut backoff) = (RejectionLog::default(), MIN_CHANGE_INTERVAL);
         loop {
             changes.borrow_and_update();
             let status = raft.status();
             let Status {
                 servers, last_log, ..
             } = &*status;
-            if status.unsettled {
-                let why = "the change that another leader had begun is finished";
-                carry_out(raft, Change::Settle, why).await;
-                tokio::time::sleep(PACE).await;
+            if status.joint_consensus {
+                let reason = "the change that another leader had begun is finished";
+                apply_change(raft, MembershipChange::LeaveJoint, reason).await;
+                tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
                 continue;
             }
             let now = clock::now();
             let ids = servers.iter().map(|server| server.id);
             let records = history.update(ids, &raft.contacts(), *last_log, now);
-            let calls = called.answers(now);
-            let plan = plan(own, &members.members(), servers, &records, &calls);
-            refusals.log(plan.refused, now);
-            if let Some((change, why)) = plan.change {
-                let done = carry_out(raft, change, &why).await;
-                retry = if done {
-                    PACE
+            let probe_results = probes.fresh_results(now);
+            let plan = plan(own, &members.members(), servers, &records, &probe_results);
+            rejections.log(plan.rejected, now);
+            if let Some((change, reason)) = plan.change {
+                let done = apply_change(raft, change, &reason).await;
+                backoff = if done {
+                    MIN_CHANGE_INTERVAL
                 } else {
-                    (retry * 2).min(RETRY_MAX)
+                    (backoff * 2).min(MAX_BACKOFF)
                 };
-                tokio::time::sleep(retry).await;
+                tokio::time::sleep(backoff).await;
                 continue;
             }
-            if !plan.calls.is_empty() {
-                called.call(raft, plan.calls).await;
-                tokio::time::sleep(PACE).await;
+            if !plan.probes.is_empty() {
+                probes.probe(raft, plan.probes).await;
+                tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
                 continue;
             }
-            let look = if plan.soon { LOOK_SOON } else { LOOK };
-            tokio::time::sleep(PACE).await;
+            let interval = if plan.recheck_soon {
+                FAST_POLL_INTERVAL
+            } else {
+                POLL_INTERVAL
+            };
+            tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
             tokio::select! {
-                () = tokio::time::sleep(look) => {}
+                () = tokio::time::sleep(interval) => {}
                 () = changed(&mut changes) => {}
             }
         }
@@ -98,58 +102,59 @@ impl<M: Members> Duty for Voters<M> {
 
 /// Rate-limits the logging of rejected membership changes.
 #[derive(Debug, Default)]
-struct Refusals {
-    told: BTreeMap<String, Instant>,
+struct RejectionLog {
+    last_logged: BTreeMap<String, Instant>,
     /// The start of the current one-minute window, and the number of rejections in it.
-    logged: Option<(Instant, usize)>,
+    window: Option<(Instant, usize)>,
 }
 
-impl Refusals {
+impl RejectionLog {
     /// Logs the rejections that are new, and returns how many were logged.
-    fn log(&mut self, refused: Vec<String>, now: Instant) -> usize {
-        self.told.retain(|_, told| now < *told + REMIND);
-        let before = self.told.len();
-        for text in refused {
-            if self.told.contains_key(&text) {
+    fn log(&mut self, rejected: Vec<String>, now: Instant) -> usize {
+        self.last_logged
+            .retain(|_, logged_at| now < *logged_at + REPEAT_INTERVAL);
+        let before = self.last_logged.len();
+        for text in rejected {
+            if self.last_logged.contains_key(&text) {
                 continue;
             }
             match self.count(now) {
-                1..=REFUSALS_MAX => {
+                1..=MAX_REJECTIONS_PER_MINUTE => {
                     tracing::warn!("servers: {text}");
-                    self.told.insert(text, now);
+                    self.last_logged.insert(text, now);
                 }
-                count if count == REFUSALS_MAX + 1 => {
+                count if count == MAX_REJECTIONS_PER_MINUTE + 1 => {
                     tracing::warn!("servers: more were rejected; they will be logged next minute");
                 }
                 _ => {}
             }
         }
-        self.told.len() - before
+        self.last_logged.len() - before
     }
 
     /// Counts a rejection, and returns its number within the current minute.
     fn count(&mut self, now: Instant) -> usize {
         let minute = Duration::from_secs(60);
-        let recent = self.logged.filter(|(from, _)| now < *from + minute);
+        let recent = self.window.filter(|(from, _)| now < *from + minute);
         let (from, count) = recent.unwrap_or((now, 0));
-        self.logged = Some((from, count + 1));
+        self.window = Some((from, count + 1));
         count + 1
     }
 }
 
 /// Applies a membership change. Returns whether it was committed in time.
-async fn carry_out(raft: &Raft, change: Change, why: &str) -> bool {
-    match tokio::time::timeout(CHANGE, raft.change(change)).await {
+async fn apply_change(raft: &Raft, change: MembershipChange, reason: &str) -> bool {
+    match tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change)).await {
         Ok(Ok(())) => {
-            tracing::info!("servers: {why}");
+            tracing::info!("servers: {reason}");
             true
         }
         Ok(Err(error)) => {
-            tracing::warn!("servers: a change failed and is tried again ({why}): {error}");
+            tracing::warn!("servers: a change failed and is tried again ({reason}): {error}");
             false
         }
         Err(_) => {
-            tracing::warn!("servers: not committed within {CHANGE:?} that {why}");
+            tracing::warn!("servers: not committed within {CHANGE_TIMEOUT:?} that {reason}");
             false
         }
     }

@@ -18,22 +18,22 @@ use herald_types::{CheckId, CheckType, Service, ServiceId};
 
 use super::super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::super::error::RegisterError;
-use super::super::files::{FileDefinitions, FilesError, Placed};
-use super::ids::{FileIds, Move};
-use super::{Core, Limits, lines};
+use super::super::files::{FileDefinitions, FilesError, Located};
+use super::ids::{CheckIdAllocator, CheckMove};
+use super::{Core, Limits, log};
 
 /// The entries that the current configuration files define.
 #[derive(Debug, Default)]
-pub(super) struct FromFiles {
+pub(super) struct FileEntries {
     /// Services as the files define them, without any tags adopted since.
     services: BTreeMap<ServiceId, Arc<Service>>,
     /// Checks that are nested in a service definition.
-    own_checks: BTreeSet<CheckId>,
+    nested_checks: BTreeSet<CheckId>,
     /// Standalone checks.
-    checks: BTreeSet<CheckId>,
+    standalone_checks: BTreeSet<CheckId>,
 }
 
-impl FromFiles {
+impl FileEntries {
     /// Forgets a service and its checks because they were registered over HTTP.
     pub(super) fn forget<'a>(
         &mut self,
@@ -46,13 +46,13 @@ impl FromFiles {
 
     /// Forgets a check because it was registered over HTTP.
     pub(super) fn forget_check(&mut self, id: &CheckId) {
-        self.own_checks.remove(id);
-        self.checks.remove(id);
+        self.nested_checks.remove(id);
+        self.standalone_checks.remove(id);
     }
 
     /// Records that a check moved to another ID.
     pub(super) fn move_check(&mut self, from: &CheckId, to: &CheckId) {
-        for ids in [&mut self.own_checks, &mut self.checks] {
+        for ids in [&mut self.nested_checks, &mut self.standalone_checks] {
             if ids.remove(from) {
                 ids.insert(to.clone());
             }
@@ -66,12 +66,12 @@ impl FromFiles {
 
     /// Returns whether the current files define this check.
     pub(super) fn defines_check(&self, id: &CheckId) -> bool {
-        self.own_checks.contains(id) || self.checks.contains(id)
+        self.nested_checks.contains(id) || self.standalone_checks.contains(id)
     }
 
     /// Returns the check type to report. As in Consul, standalone checks from files have none.
     pub(super) fn type_of(&self, id: &CheckId, definition: &CheckDefinition) -> CheckType {
-        if self.checks.contains(id) {
+        if self.standalone_checks.contains(id) {
             CheckType::Unknown
         } else {
             definition.mechanism.check_type()
@@ -87,7 +87,7 @@ struct Plan {
     services: BTreeMap<ServiceId, (Arc<Service>, Checks)>,
     checks: Checks,
     /// Existing checks that move to another ID.
-    moves: Vec<Move>,
+    moves: Vec<CheckMove>,
 }
 
 impl Plan {
@@ -116,100 +116,111 @@ impl Core {
                 return Err(error);
             }
         };
-        if before.output_octets_max != self.limits.output_octets_max {
+        if before.max_output_bytes != self.limits.max_output_bytes {
             self.limit_outputs(now);
         }
-        self.carry_out(now, plan);
-        self.end_restore(now);
+        self.apply_plan(now, plan);
+        self.finish_restore(now);
         Ok(())
     }
 
     /// Returns whether checks from files may run programs. This is the only place that decides it.
-    fn allows_programs_of_files(&self) -> bool {
+    fn allows_scripts_from_files(&self) -> bool {
         self.limits.enable_script_checks || self.limits.enable_local_script_checks
     }
 
     fn plan(&self, definitions: &FileDefinitions) -> Result<Plan, FilesError> {
         let mut plan = Plan::default();
-        for Placed { place, definition } in &definitions.services {
-            let (service, checks) = refuse(place, self.place_service(definition))?;
+        for Located {
+            location,
+            definition,
+        } in &definitions.services
+        {
+            let (service, checks) = with_location(location, self.prepare_service(definition))?;
             let id = service.id.clone();
             // Remove first, or the map would keep the earlier spelling of the ID.
             if plan.services.remove(&id).is_some() {
-                tracing::warn!(service = %id, "{place}: this service is defined more than once, the last definition counts");
+                tracing::warn!(service = %id, "{location}: this service is defined more than once, the last definition counts");
             }
             plan.services.insert(id, (Arc::new(service), checks));
         }
-        let mut alone = Vec::with_capacity(definitions.checks.len());
-        for Placed { place, definition } in &definitions.checks {
-            let (id, check) = refuse(place, self.place_check(definition, &plan))?;
-            alone.push((&**place, id, check));
+        let mut standalone = Vec::with_capacity(definitions.checks.len());
+        for Located {
+            location,
+            definition,
+        } in &definitions.checks
+        {
+            let (id, check) = with_location(location, self.prepare_check(definition, &plan))?;
+            standalone.push((&**location, id, check));
         }
-        self.give_ids(&mut plan, alone)?;
-        self.fits(&plan)?;
+        self.assign_ids(&mut plan, standalone)?;
+        self.check_limits(&plan)?;
         Ok(plan)
     }
 
     /// Assigns a unique ID to each check of the files, and adds the standalone checks to the plan.
-    fn give_ids(
+    fn assign_ids(
         &self,
         plan: &mut Plan,
-        alone: Vec<(&str, CheckId, CheckDefinition)>,
+        standalone: Vec<(&str, CheckId, CheckDefinition)>,
     ) -> Result<(), FilesError> {
-        let mut ids = FileIds::default();
+        let mut ids = CheckIdAllocator::default();
         for (service, (_, checks)) in &plan.services {
             for id in checks.keys() {
-                ids.ask(id, Some(service));
+                ids.request(id, Some(service));
             }
         }
-        for (_, id, check) in &alone {
-            ids.ask(id, check.service_id.as_ref());
+        for (_, id, check) in &standalone {
+            ids.request(id, check.service_id.as_ref());
         }
         for (service, (_, checks)) in &mut plan.services {
-            let asked = std::mem::take(checks).into_iter();
-            let given = asked.map(|(id, check)| ids.give(self, service, id, check));
-            let given = given.collect::<Result<_, _>>().map_err(RegisterError::Id);
-            *checks = refuse(&format!("service {service}"), given)?;
+            let requested = std::mem::take(checks).into_iter();
+            let assigned = requested.map(|(id, check)| ids.assign(self, service, id, check));
+            let assigned = assigned
+                .collect::<Result<_, _>>()
+                .map_err(RegisterError::Id);
+            *checks = with_location(&format!("service {service}"), assigned)?;
         }
-        for (place, mut id, mut check) in alone {
+        for (location, mut id, mut check) in standalone {
             if let Some(service) = check.service_id.clone() {
-                let given = ids.give(self, &service, id, check);
-                (id, check) = refuse(place, given.map_err(RegisterError::Id))?;
+                let assigned = ids.assign(self, &service, id, check);
+                (id, check) = with_location(location, assigned.map_err(RegisterError::Id))?;
             }
             if plan.checks.remove(&id).is_some() {
-                tracing::warn!(check = %id, "{place}: this check is defined more than once, the last definition counts");
+                tracing::warn!(check = %id, "{location}: this check is defined more than once, the last definition counts");
             }
             plan.checks.insert(id, check);
         }
         // A check from the files only moves if that returns the ID that it asked for.
-        let moves = |other: &Move| {
+        let moves = |other: &CheckMove| {
             let local = self.state.check(&other.from);
-            let returns =
+            let regains_id =
                 local.is_some_and(|local| local.definition.id.as_ref() == Some(&other.to));
-            returns || !self.files.defines_check(&other.from)
+            regains_id || !self.files.defines_check(&other.from)
         };
         let own = plan.services.values().map(|(_, checks)| checks);
         for checks in own.chain([&plan.checks]) {
-            let found = refuse("checks", self.moves(checks).map_err(RegisterError::Id))?;
+            let found =
+                with_location("checks", self.plan_moves(checks).map_err(RegisterError::Id))?;
             plan.moves.extend(found.into_iter().filter(moves));
         }
         Ok(())
     }
 
-    fn place_service(
+    fn prepare_service(
         &self,
         definition: &ServiceDefinition,
     ) -> Result<(Service, Checks), RegisterError> {
-        let (mut service, checks) = definition::numbered(definition.clone())?;
-        self.check_service(&service)?;
+        let (mut service, checks) = definition::assign_check_ids(definition.clone())?;
+        self.validate_service(&service)?;
         for (id, check) in &checks {
-            self.check_check(id, check)?;
+            self.validate_file_check(id, check)?;
         }
-        definition::tag_addresses(&mut service);
+        definition::add_tagged_addresses(&mut service);
         Ok((service, checks))
     }
 
-    fn place_check(
+    fn prepare_check(
         &self,
         definition: &CheckDefinition,
         plan: &Plan,
@@ -222,23 +233,27 @@ impl Core {
         };
         if let Some(service) = &check.service_id
             && !plan.services.contains_key(service)
-            && !self.is_over_http(service)
+            && !self.is_registered_over_http(service)
         {
             let id = service.to_string();
             return Err(RegisterError::UnknownService { id });
         }
-        self.check_check(&id, &check)?;
+        self.validate_file_check(&id, &check)?;
         Ok((id, check))
     }
 
-    fn check_check(&self, id: &CheckId, check: &CheckDefinition) -> Result<(), RegisterError> {
-        if super::is_own_check(id) {
+    fn validate_file_check(
+        &self,
+        id: &CheckId,
+        check: &CheckDefinition,
+    ) -> Result<(), RegisterError> {
+        if super::is_reserved_check(id) {
             return Err(RegisterError::Reserved {
                 what: "check id",
                 id: id.to_string(),
             });
         }
-        if check.mechanism.is_program() && !self.allows_programs_of_files() {
+        if check.mechanism.is_program() && !self.allows_scripts_from_files() {
             let check = id.to_string();
             return Err(RegisterError::LocalScriptsDisabled { check });
         }
@@ -246,29 +261,29 @@ impl Core {
     }
 
     /// Returns whether a service exists and was registered over HTTP.
-    fn is_over_http(&self, id: &ServiceId) -> bool {
+    fn is_registered_over_http(&self, id: &ServiceId) -> bool {
         self.state.service(id).is_some() && !self.files.services.contains_key(id)
     }
 
-    fn fits(&self, plan: &Plan) -> Result<(), FilesError> {
+    fn check_limits(&self, plan: &Plan) -> Result<(), FilesError> {
         let over_http = self.state.services.keys();
-        let over_http =
-            over_http.filter(|id| self.is_over_http(id) && !plan.services.contains_key(*id));
+        let over_http = over_http
+            .filter(|id| self.is_registered_over_http(id) && !plan.services.contains_key(*id));
         let services = plan.services.len() + over_http.count();
         let defined: BTreeSet<&CheckId> = plan.check_ids().collect();
-        let kept = self.state.checks().filter(|local| {
+        let retained = self.state.checks().filter(|local| {
             let id = &local.check.id;
             let from_files = self.files.defines_check(id);
-            let goes = local.check.service_id.as_ref().is_some_and(|service| {
-                !plan.services.contains_key(service) && !self.is_over_http(service)
+            let is_removed = local.check.service_id.as_ref().is_some_and(|service| {
+                !plan.services.contains_key(service) && !self.is_registered_over_http(service)
             });
-            !from_files && !goes && !defined.contains(id)
+            !from_files && !is_removed && !defined.contains(id)
         });
-        let checks = defined.len() + kept.count();
+        let checks = defined.len() + retained.count();
         let limits = &self.limits;
         for (what, count, limit) in [
-            ("services", services, limits.services_max),
-            ("checks", checks, limits.checks_max),
+            ("services", services, limits.max_services),
+            ("checks", checks, limits.max_checks),
         ] {
             if count > limit {
                 return Err(FilesError::TooMany { what, count, limit });
@@ -277,7 +292,7 @@ impl Core {
         Ok(())
     }
 
-    fn carry_out(&mut self, now: Instant, plan: Plan) {
+    fn apply_plan(&mut self, now: Instant, plan: Plan) {
         for other in &plan.moves {
             self.move_check(now, other);
         }
@@ -288,30 +303,32 @@ impl Core {
             .services
             .values()
             .flat_map(|(_, checks)| checks.values());
-        let asked = own.chain(plan.checks.values());
-        for id in asked.filter_map(|check| check.id.as_ref()) {
-            if defined.contains(id) || !self.keeping.waits(id) {
-                drop(self.keeping.said(id));
+        let requested = own.chain(plan.checks.values());
+        for id in requested.filter_map(|check| check.id.as_ref()) {
+            if defined.contains(id) || !self.unsaved.is_waiting(id) {
+                drop(self.unsaved.take_saved_report(id));
             }
         }
         let services = plan.services.iter();
-        let files = FromFiles {
+        let files = FileEntries {
             services: services
                 .map(|(id, (service, _))| (id.clone(), Arc::clone(service)))
                 .collect(),
-            own_checks: plan
+            nested_checks: plan
                 .services
                 .values()
                 .flat_map(|(_, checks)| checks.keys().cloned())
                 .filter(|id| !plan.checks.contains_key(id))
                 .collect(),
-            checks: plan.checks.keys().cloned().collect(),
+            standalone_checks: plan.checks.keys().cloned().collect(),
         };
         let before = std::mem::replace(&mut self.files, files);
         // They may have been registered over HTTP until now, and must then leave the journal.
-        plan.services.keys().for_each(|id| self.keeping.service(id));
+        plan.services
+            .keys()
+            .for_each(|id| self.unsaved.mark_service(id));
         for id in &defined {
-            self.keeping.check(id);
+            self.unsaved.mark_check(id);
         }
         for id in before.services.keys() {
             if !plan.services.contains_key(id) {
@@ -319,7 +336,7 @@ impl Core {
                 drop(self.deregister_service(id));
             }
         }
-        for id in before.own_checks.iter().chain(&before.checks) {
+        for id in before.nested_checks.iter().chain(&before.standalone_checks) {
             if !defined.contains(id) {
                 drop(self.deregister_check(id));
             }
@@ -332,7 +349,7 @@ impl Core {
         for (id, check) in plan.checks {
             let service = check.service_id.as_ref();
             let service = service.and_then(|service| self.state.service(service).cloned());
-            self.put_defined(now, id, check, service.as_ref());
+            self.put_check_if_changed(now, id, check, service.as_ref());
         }
     }
 
@@ -344,24 +361,24 @@ impl Core {
             // Retain the current service, which may have adopted tags from the catalog.
             Some(present) if same => Arc::clone(present),
             present => {
-                lines::registered(present.map(Arc::as_ref), &service);
+                log::service_registered(present.map(Arc::as_ref), &service);
                 self.state.services.insert(id.clone(), Arc::clone(&service));
                 // Sync retained checks too: the catalog may have lost the service, and its checks
                 // with it.
-                for kept in self.state.checks_of(&id) {
-                    self.mark_check(kept);
+                for retained in self.state.checks_of(&id) {
+                    self.mark_check_dirty(retained);
                 }
-                self.mark_service(id);
+                self.mark_service_dirty(id);
                 service
             }
         };
         for (check_id, check) in checks {
-            self.put_defined(now, check_id, check, Some(&service));
+            self.put_check_if_changed(now, check_id, check, Some(&service));
         }
     }
 
     /// Adds or replaces a check, unless an identical one exists.
-    fn put_defined(
+    fn put_check_if_changed(
         &mut self,
         now: Instant,
         id: CheckId,
@@ -381,24 +398,24 @@ impl Core {
 
     /// Applies the new output size limit to every check.
     fn limit_outputs(&mut self, now: Instant) {
-        let octets_max = self.limits.output_octets_max;
+        let max_bytes = self.limits.max_output_bytes;
         let limits: Vec<_> = self
             .state
             .checks()
-            .map(|local| (local.check.id.clone(), local.definition.limits(octets_max)))
+            .map(|local| (local.check.id.clone(), local.definition.limits(max_bytes)))
             .collect();
         for (id, limits) in limits {
             if let Some(machine) = self.machines.get_mut(&id) {
                 machine.redefine(now, limits);
             }
-            self.wind(&id);
+            self.reset_timer(&id);
         }
     }
 }
 
-fn refuse<T>(place: &str, result: Result<T, RegisterError>) -> Result<T, FilesError> {
-    result.map_err(|reason| FilesError::Refused {
-        place: place.into(),
+fn with_location<T>(location: &str, result: Result<T, RegisterError>) -> Result<T, FilesError> {
+    result.map_err(|reason| FilesError::Rejected {
+        place: location.into(),
         reason,
     })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use herald_health::Mechanism;
+use herald_health::CheckKind;
 use herald_types::{
     CheckId, NODE_MAINTENANCE, NameError, SERF_HEALTH, SERVICE_DRAIN, SERVICE_MAINTENANCE, Service,
     ServiceId, Status, maintained_service,
@@ -14,7 +14,7 @@ use herald_types::{
 use super::{Core, Timer};
 use crate::definition::CheckDefinition;
 use crate::error::{MaintenanceError, UnknownService};
-use crate::kept::Record;
+use crate::journal::Record;
 
 /// The two ways to take a service out of answers. Each has its own check, so ending one does not
 /// end the other.
@@ -51,41 +51,45 @@ impl ServiceMaintenance {
 type MaintenanceCheck = (CheckId, Option<CheckDefinition>);
 
 impl Core {
-    /// Returns the records to persist for [`Core::node_maintenance`].
+    /// Returns the records to persist for [`Core::set_node_maintenance`].
     pub(crate) fn plan_node_maintenance(&self, reason: Option<&str>) -> Vec<Record> {
-        self.plan_maintenance(of_node(reason))
+        self.plan_maintenance(node_maintenance_check(reason))
     }
 
-    /// Returns the records to persist for [`Core::service_maintenance`].
+    /// Returns the records to persist for [`Core::set_service_maintenance`].
     pub(crate) fn plan_service_maintenance(
         &self,
         id: &ServiceId,
         kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<Vec<Record>, MaintenanceError> {
-        let service = self.service_of(id)?;
-        Ok(self.plan_maintenance(of_service(service, kind, reason)?))
+        let service = self.require_service(id)?;
+        Ok(self.plan_maintenance(service_maintenance_check(service, kind, reason)?))
     }
 
     /// Enables node maintenance with a reason, which may be empty, or disables it with `None`.
-    pub(crate) fn node_maintenance(&mut self, now: Instant, reason: Option<&str>) {
-        self.maintenance(now, of_node(reason), None);
+    pub(crate) fn set_node_maintenance(&mut self, now: Instant, reason: Option<&str>) {
+        self.set_maintenance(now, node_maintenance_check(reason), None);
     }
 
     /// Enables service maintenance with a reason, which may be empty, or disables it with `None`.
-    pub(crate) fn service_maintenance(
+    pub(crate) fn set_service_maintenance(
         &mut self,
         now: Instant,
         id: &ServiceId,
         kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<(), MaintenanceError> {
-        let service = Arc::clone(self.service_of(id)?);
-        self.maintenance(now, of_service(&service, kind, reason)?, Some(&service));
+        let service = Arc::clone(self.require_service(id)?);
+        self.set_maintenance(
+            now,
+            service_maintenance_check(&service, kind, reason)?,
+            Some(&service),
+        );
         Ok(())
     }
 
-    fn service_of(&self, id: &ServiceId) -> Result<&Arc<Service>, UnknownService> {
+    fn require_service(&self, id: &ServiceId) -> Result<&Arc<Service>, UnknownService> {
         let service = self.state.service(id);
         service.ok_or_else(|| UnknownService { id: id.to_string() })
     }
@@ -93,12 +97,12 @@ impl Core {
     fn plan_maintenance(&self, (id, check): MaintenanceCheck) -> Vec<Record> {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => vec![Record::Check(id, Arc::new(check))],
-            (None, true) => vec![Record::NoCheck(id)],
+            (None, true) => vec![Record::RemoveCheck(id)],
             (Some(_), true) | (None, false) => Vec::new(),
         }
     }
 
-    fn maintenance(
+    fn set_maintenance(
         &mut self,
         now: Instant,
         (id, check): MaintenanceCheck,
@@ -107,11 +111,11 @@ impl Core {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => {
                 tracing::info!(check = %id, reason = %check.notes, "maintenance enabled");
-                self.hold_drain(now, &id);
+                self.restart_drain_hold(now, &id);
                 self.put_check(now, id, check, service);
             }
             // Enabling it again keeps the first reason.
-            (Some(_), true) => self.hold_drain(now, &id),
+            (Some(_), true) => self.restart_drain_hold(now, &id),
             (None, true) => self.end_maintenance(id),
             (None, false) => {}
         }
@@ -120,41 +124,47 @@ impl Core {
     pub(super) fn end_maintenance(&mut self, id: CheckId) {
         tracing::info!(check = %id, "maintenance disabled");
         self.remove_check(&id);
-        self.mark_check(id);
+        self.mark_check_dirty(id);
     }
 
     /// Returns whether the check `id` is a drain that survives registering `new` in place of `old`.
-    pub(super) fn holds_drain(&self, id: &CheckId, old: Option<&Service>, new: &Service) -> bool {
+    pub(super) fn drain_survives(
+        &self,
+        id: &CheckId,
+        old: Option<&Service>,
+        new: &Service,
+    ) -> bool {
         old.is_some_and(|old| old.address == new.address && old.port == new.port)
-            && self.is_held(id)
+            && self.is_drain_held(id)
     }
 
-    pub(super) fn is_held(&self, id: &CheckId) -> bool {
+    pub(super) fn is_drain_held(&self, id: &CheckId) -> bool {
         self.timers.contains(&Timer::DrainHold(id.clone()))
     }
 
     /// Restarts the hold time if the check `id` is a drain.
-    pub(super) fn hold_drain(&mut self, now: Instant, id: &CheckId) {
+    pub(super) fn restart_drain_hold(&mut self, now: Instant, id: &CheckId) {
         let hold = self.limits.drain_hold_time;
         if !id.as_str().starts_with(SERVICE_DRAIN) || hold.is_zero() {
             return;
         }
         if self.expiring_drains.remove(id) {
             // The journal still records it as expiring.
-            self.keeping.check(id);
+            self.unsaved.mark_check(id);
         }
         self.timers
             .set(&Timer::DrainHold(id.clone()), now.checked_add(hold));
     }
 }
 
-fn of_node(reason: Option<&str>) -> MaintenanceCheck {
+fn node_maintenance_check(reason: Option<&str>) -> MaintenanceCheck {
     let id = NODE_MAINTENANCE.parse().expect("the id is short");
-    let check = reason.map(|reason| check("node", "Node Maintenance Mode", reason));
+    let check =
+        reason.map(|reason| maintenance_definition("node", "Node Maintenance Mode", reason));
     (id, check)
 }
 
-fn of_service(
+fn service_maintenance_check(
     service: &Service,
     kind: ServiceMaintenance,
     reason: Option<&str>,
@@ -162,12 +172,12 @@ fn of_service(
     let id = kind.check_id(&service.id)?;
     let check = reason.map(|reason| CheckDefinition {
         service_id: Some(service.id.clone()),
-        ..check("service", kind.check_name(), reason)
+        ..maintenance_definition("service", kind.check_name(), reason)
     });
     Ok((id, check))
 }
 
-fn check(what: &str, name: &str, reason: &str) -> CheckDefinition {
+fn maintenance_definition(what: &str, name: &str, reason: &str) -> CheckDefinition {
     let notes = match reason {
         "" => format!(
             "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
@@ -178,25 +188,25 @@ fn check(what: &str, name: &str, reason: &str) -> CheckDefinition {
         name: name.into(),
         notes: notes.into(),
         status: Some(Status::Critical),
-        ..CheckDefinition::new(Mechanism::Maintenance)
+        ..CheckDefinition::new(CheckKind::Maintenance)
     }
 }
 
 /// Returns whether the check `id` is removed when its service is registered again with `checks`.
-pub(super) fn ends_at_registration(
+pub(super) fn is_removed_by_registration(
     id: &CheckId,
     checks: &BTreeMap<CheckId, CheckDefinition>,
     replace_checks: bool,
 ) -> bool {
     // A registrar that replaces checks does not know about an operator's maintenance, so spare
     // that.
-    let is_replaced = replace_checks && !checks.contains_key(id) && !is_own_check(id);
+    let is_replaced = replace_checks && !checks.contains_key(id) && !is_reserved_check(id);
     id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
 }
 
 /// Returns whether the ID is reserved for checks that herald creates itself, which determine the
 /// health of a whole node or service.
-pub(super) fn is_own_check(id: &CheckId) -> bool {
+pub(super) fn is_reserved_check(id: &CheckId) -> bool {
     let id = id.as_str().to_ascii_lowercase();
     id == NODE_MAINTENANCE
         || maintained_service(&id).is_some()

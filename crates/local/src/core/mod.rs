@@ -8,28 +8,28 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
-use herald_health::{Input, Machine, Report, Timers};
+use herald_health::{CheckInput, CheckMachine, CheckResult, Timers};
 use herald_types::{Check, CheckId, NodeName, SERVERS_SERVICE, Service, ServiceId, Status};
 
 mod files;
 mod ids;
-mod kept;
-mod lines;
+mod log;
 mod maintenance;
+mod persist;
 mod runs;
 
 use super::Limits;
+use super::aliases::AliasIndex;
 use super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::error::{RegisterError, ReportError, UnknownCheck, UnknownService};
-use super::followers::Followers;
 use super::pending::DirtyEntries;
+use super::scheduler::RunQueue;
 use super::state::{LocalCheck, LocalState};
-use super::turns::Turns;
-use files::FromFiles;
-use kept::DiskBacklog;
+use files::FileEntries;
 pub use maintenance::ServiceMaintenance;
-use maintenance::{ends_at_registration, is_own_check};
-use runs::FirstRuns;
+use maintenance::{is_removed_by_registration, is_reserved_check};
+use persist::UnsavedChanges;
+use runs::FirstRunLimiter;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -47,17 +47,17 @@ pub(super) struct Core {
     limits: Limits,
     server: bool,
     state: LocalState,
-    machines: BTreeMap<CheckId, Machine>,
+    machines: BTreeMap<CheckId, CheckMachine>,
     timers: Timers<Timer>,
-    turns: Turns,
-    followers: Followers,
+    run_queue: RunQueue,
+    aliases: AliasIndex,
     /// Staggers runs, so that checks that are registered together do not run together.
     random: SmallRng,
-    first_runs: FirstRuns,
+    first_runs: FirstRunLimiter,
     pending: DirtyEntries,
     generation: u64,
-    files: FromFiles,
-    keeping: DiskBacklog,
+    files: FileEntries,
+    unsaved: UnsavedChanges,
     /// Drains that end when their hold time is over, because the instance was registered again
     /// during it.
     expiring_drains: BTreeSet<CheckId>,
@@ -66,12 +66,12 @@ pub(super) struct Core {
 impl Core {
     /// Creates an empty core. `seed` determines where in its interval each check first runs.
     pub(super) fn new(limits: Limits, server: bool, node: NodeName, seed: u64) -> Self {
-        let pending = DirtyEntries::new(limits.services_max + limits.checks_max);
+        let pending = DirtyEntries::new(limits.max_services + limits.max_checks);
         Self {
-            turns: Turns::new(limits.checks_max),
-            followers: Followers::new(node),
+            run_queue: RunQueue::new(limits.max_checks),
+            aliases: AliasIndex::new(node),
             random: SmallRng::seed_from_u64(seed),
-            first_runs: FirstRuns::default(),
+            first_runs: FirstRunLimiter::default(),
             limits,
             server,
             state: LocalState::default(),
@@ -79,8 +79,8 @@ impl Core {
             timers: Timers::default(),
             pending,
             generation: 0,
-            files: FromFiles::default(),
-            keeping: DiskBacklog::default(),
+            files: FileEntries::default(),
+            unsaved: UnsavedChanges::default(),
             expiring_drains: BTreeSet::new(),
         }
     }
@@ -99,8 +99,8 @@ impl Core {
     }
 
     /// Returns when [`Core::tick`] is next due.
-    pub(super) fn next(&self) -> Option<Instant> {
-        self.timers.next()
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.timers.next_deadline()
     }
 
     pub(super) fn register_service(
@@ -109,37 +109,37 @@ impl Core {
         definition: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), RegisterError> {
-        let (mut service, checks) = definition::numbered(definition)?;
+        let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
-        for other in self.moves(&checks)? {
+        for other in self.plan_moves(&checks)? {
             self.move_check(now, &other);
         }
         self.files.forget(&service.id, checks.keys());
-        definition::tag_addresses(&mut service);
+        definition::add_tagged_addresses(&mut service);
         let (id, service) = (service.id.clone(), Arc::new(service));
-        self.keeping.service(&id);
+        self.unsaved.mark_service(&id);
         let before = self.state.services.insert(id.clone(), Arc::clone(&service));
-        lines::registered(before.as_deref(), &service);
-        for kept in self.state.checks_of(&id) {
-            if self.holds_drain(&kept, before.as_deref(), &service) {
+        log::service_registered(before.as_deref(), &service);
+        for existing in self.state.checks_of(&id) {
+            if self.drain_survives(&existing, before.as_deref(), &service) {
                 // A registrar that resyncs looks the same as a restarted program. The former must
                 // not end the drain now, and the latter will not register again, so end it after
                 // the hold time.
-                self.expiring_drains.insert(kept.clone());
-                self.keeping.check(&kept);
-            } else if ends_at_registration(&kept, &checks, replace_checks) {
-                self.remove_check(&kept);
+                self.expiring_drains.insert(existing.clone());
+                self.unsaved.mark_check(&existing);
+            } else if is_removed_by_registration(&existing, &checks, replace_checks) {
+                self.remove_check(&existing);
             }
             // Sync retained checks too: the catalog may have lost the service, and its checks with
             // it.
-            self.mark_check(kept);
+            self.mark_check_dirty(existing);
         }
         for (check_id, check) in checks {
             self.put_check(now, check_id, check, Some(&service));
         }
-        self.stir(now, Some(&id));
-        self.mark_service(id);
+        self.wake_aliases(now, Some(&id));
+        self.mark_service_dirty(id);
         Ok(())
     }
 
@@ -149,11 +149,11 @@ impl Core {
         };
         for check in self.state.checks_of(id) {
             self.remove_check(&check);
-            self.mark_check(check);
+            self.mark_check_dirty(check);
         }
         tracing::info!(service = %service.id, name = %service.name, "service deregistered");
-        self.keeping.service(&service.id);
-        self.mark_service(service.id.clone());
+        self.unsaved.mark_service(&service.id);
+        self.mark_service_dirty(service.id.clone());
         Ok(())
     }
 
@@ -162,8 +162,8 @@ impl Core {
         now: Instant,
         definition: CheckDefinition,
     ) -> Result<(), RegisterError> {
-        let (checks, service) = self.checked_check(definition)?;
-        for other in self.moves(&checks)? {
+        let (checks, service) = self.validate_standalone_check(definition)?;
+        for other in self.plan_moves(&checks)? {
             self.move_check(now, &other);
         }
         for (id, definition) in checks {
@@ -178,7 +178,7 @@ impl Core {
         clippy::type_complexity,
         reason = "the checks of a registration, and its service"
     )]
-    fn checked_check(
+    fn validate_standalone_check(
         &self,
         mut definition: CheckDefinition,
     ) -> Result<(BTreeMap<CheckId, CheckDefinition>, Option<Arc<Service>>), RegisterError> {
@@ -206,16 +206,16 @@ impl Core {
         };
         let id = local.check.id.clone();
         self.remove_check(&id);
-        self.mark_check(id);
+        self.mark_check_dirty(id);
         Ok(())
     }
 
     /// Applies a TTL update.
-    pub(super) fn report(
+    pub(super) fn update_ttl(
         &mut self,
         now: Instant,
         id: &CheckId,
-        report: Report,
+        report: CheckResult,
     ) -> Result<(), ReportError> {
         let Some(machine) = self.machines.get_mut(id) else {
             return Err(UnknownCheck { id: id.to_string() }.into());
@@ -223,21 +223,21 @@ impl Core {
         if !machine.is_ttl() {
             return Err(ReportError::NotTtl { id: id.to_string() });
         }
-        let actions = machine.handle(now, Input::Report(report));
+        let actions = machine.handle(now, CheckInput::Report(report));
         // Persist even an unchanged report, because it extends the TTL.
-        self.keeping.state(id);
-        self.wind(id);
+        self.unsaved.mark_state(id);
+        self.reset_timer(id);
         if let Some(report) = actions.report {
-            self.show(now, id, report);
+            self.record_result(now, id, report);
         }
         Ok(())
     }
 
     /// Handles all timers that are due.
     pub(super) fn tick(&mut self, now: Instant) {
-        while let Some(timer) = self.timers.pop(now) {
+        while let Some(timer) = self.timers.pop_expired(now) {
             match timer {
-                Timer::Output(id) => self.mark_check(id),
+                Timer::Output(id) => self.mark_check_dirty(id),
                 Timer::Machine(id) => self.tick_check(now, &id),
                 Timer::DrainHold(id) if self.expiring_drains.contains(&id) => {
                     self.end_maintenance(id);
@@ -248,7 +248,7 @@ impl Core {
     }
 
     /// Returns whether a check has an output change whose sync is still deferred.
-    pub(super) fn output_waits(&self, id: &CheckId) -> bool {
+    pub(super) fn is_output_deferred(&self, id: &CheckId) -> bool {
         self.timers.contains(&Timer::Output(id.clone()))
     }
 
@@ -256,7 +256,7 @@ impl Core {
     pub(super) fn adopt_tags(&mut self, id: &ServiceId, tags: &Arc<[Arc<str>]>) {
         if let Some(service) = self.state.services.get_mut(id) {
             Arc::make_mut(service).tags = Arc::clone(tags);
-            self.keeping.service(id);
+            self.unsaved.mark_service(id);
         }
     }
 
@@ -264,10 +264,10 @@ impl Core {
         let Some(machine) = self.machines.get_mut(id) else {
             return;
         };
-        let actions = machine.handle(now, Input::Timer);
+        let actions = machine.handle(now, CheckInput::Timer);
         if let Some(report) = actions.report {
             tracing::warn!(check = %id, "check missed its TTL");
-            self.show(now, id, report);
+            self.record_result(now, id, report);
         }
         let service = self
             .state
@@ -282,14 +282,14 @@ impl Core {
             return;
         }
         if let Some(due) = actions.run {
-            self.queue(now, id, due);
+            self.enqueue_run(now, id, due);
         }
-        self.wind(id);
+        self.reset_timer(id);
     }
 
     fn admit_service(&self, service: &Service) -> Result<(), RegisterError> {
-        let limit = self.limits.services_max;
-        self.check_service(service)?;
+        let limit = self.limits.max_services;
+        self.validate_service(service)?;
         if self.state.service(&service.id).is_none() && self.state.services.len() >= limit {
             return Err(RegisterError::TooMany {
                 what: "services",
@@ -300,7 +300,7 @@ impl Core {
     }
 
     /// Validates the rules that apply to every service, however it is registered.
-    fn check_service(&self, service: &Service) -> Result<(), RegisterError> {
+    fn validate_service(&self, service: &Service) -> Result<(), RegisterError> {
         if service.address.is_unspecified() {
             Err(RegisterError::ServiceAddress)
         } else if self.server && service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
@@ -317,7 +317,7 @@ impl Core {
         &self,
         checks: &BTreeMap<CheckId, CheckDefinition>,
     ) -> Result<(), RegisterError> {
-        let limit = self.limits.checks_max;
+        let limit = self.limits.max_checks;
         // Taking the ID of another service's check adds a check, because that one moves to a new
         // ID.
         let new = checks.iter().filter(|(id, check)| {
@@ -334,7 +334,7 @@ impl Core {
             });
         }
         for (id, check) in checks {
-            if is_own_check(id) {
+            if is_reserved_check(id) {
                 return Err(RegisterError::Reserved {
                     what: "check id",
                     id: id.to_string(),
@@ -356,7 +356,7 @@ impl Core {
         definition: CheckDefinition,
         service: Option<&Arc<Service>>,
     ) {
-        let limits = definition.limits(self.limits.output_octets_max);
+        let limits = definition.limits(self.limits.max_output_bytes);
         let owner = self.state.check(&id).map(|before| &before.check.service_id);
         if owner.is_some_and(|owner| owner.is_some() && *owner != definition.service_id) {
             // The status of another service's check does not apply to this one.
@@ -365,11 +365,11 @@ impl Core {
         let before = self.state.check(&id);
         let before_mechanism = before.map(|before| &before.definition.mechanism);
         // A check that runs the same way as before keeps its schedule and its run in flight.
-        let begins = before_mechanism != Some(&definition.mechanism);
+        let restarts = before_mechanism != Some(&definition.mechanism);
         if let Some(mechanism) = before_mechanism {
-            self.followers.remove(&id, mechanism);
+            self.aliases.remove(&id, mechanism);
         }
-        self.followers.add(&id, &definition.mechanism);
+        self.aliases.add(&id, &definition.mechanism);
         let (mut status, mut output) = match before.map(|before| &before.check) {
             Some(before) => (before.status, before.output.clone()),
             None => (
@@ -381,22 +381,22 @@ impl Core {
         match self.machines.get_mut(&id) {
             Some(machine) => {
                 machine.redefine(now, limits);
-                if begins {
-                    machine.renew();
+                if restarts {
+                    machine.reset_first_result();
                 }
             }
             None => {
-                let mut machine = Machine::new(now, limits, definition.status);
-                if let Some(said) = self.keeping.said(&id) {
-                    let report = machine.resume(now, said.report, said.until);
+                let mut machine = CheckMachine::new(now, limits, definition.status);
+                if let Some(saved) = self.unsaved.take_saved_report(&id) {
+                    let report = machine.restore(now, saved.report, saved.until);
                     (status, output) = (report.status, report.output);
                 }
                 self.machines.insert(id.clone(), machine);
             }
         }
-        self.keeping.check(&id);
-        if begins {
-            self.begin(now, &id, &definition.mechanism);
+        self.unsaved.mark_check(&id);
+        if restarts {
+            self.schedule(now, &id, &definition.mechanism);
         }
         let check = Check {
             id: id.clone(),
@@ -407,7 +407,7 @@ impl Core {
             service_id: service.map(|service| service.id.clone()),
             check_type: self.files.type_of(&id, &definition),
             definition: None,
-            rest: None,
+            passthrough: None,
         };
         let local = LocalCheck {
             check,
@@ -416,33 +416,33 @@ impl Core {
             definition: Arc::new(definition),
         };
         self.state.put_check(Arc::new(local));
-        self.wind(&id);
-        self.stir_about(now, &id);
-        self.mark_check(id);
+        self.reset_timer(&id);
+        self.wake_aliases_of_check(now, &id);
+        self.mark_check_dirty(id);
     }
 
     /// Stores a check result and publishes it locally. The first result and status changes are
     /// synced to the catalog immediately; a change of the output alone is deferred.
-    fn show(&mut self, now: Instant, id: &CheckId, report: Report) {
+    fn record_result(&mut self, now: Instant, id: &CheckId, report: CheckResult) {
         let machine = self.machines.get_mut(id);
-        let is_first = machine.is_some_and(Machine::answers_first);
+        let is_first = machine.is_some_and(CheckMachine::mark_first_result);
         let Some(before) = self.state.check(id).map(|local| &local.check) else {
             return;
         };
         let status_differs = before.status != report.status;
         if status_differs || (is_first && report.status == Status::Critical) {
-            lines::turned(id, &report);
+            log::status_changed(id, &report);
         }
         if !status_differs && before.output == report.output {
             return;
         }
         self.state.put_report(id, report);
-        self.keeping.state(id);
-        self.stir_about(now, id);
+        self.unsaved.mark_state(id);
+        self.wake_aliases_of_check(now, id);
         let delay = self.limits.check_update_interval;
         if status_differs || is_first || delay == Duration::ZERO {
-            self.mark_check(id.clone());
-        } else if !self.output_waits(id) {
+            self.mark_check_dirty(id.clone());
+        } else if !self.is_output_deferred(id) {
             self.timers
                 .set(&Timer::Output(id.clone()), now.checked_add(delay));
         }
@@ -450,38 +450,38 @@ impl Core {
 
     fn remove_check(&mut self, id: &CheckId) {
         if let Some(local) = self.state.check(id) {
-            self.followers.remove(id, &local.definition.mechanism);
+            self.aliases.remove(id, &local.definition.mechanism);
         }
         self.state.remove_check(id);
-        self.keeping.check(id);
+        self.unsaved.mark_check(id);
         self.machines.remove(id);
-        self.turns.cancel(id);
+        self.run_queue.cancel(id);
         self.timers.set(&Timer::Machine(id.clone()), None);
         self.timers.set(&Timer::DrainHold(id.clone()), None);
         self.expiring_drains.remove(id);
     }
 
     /// Sets the timer to the next deadline of the check's state machine.
-    fn wind(&mut self, id: &CheckId) {
-        let wake = self.machines.get(id).and_then(Machine::wake);
+    fn reset_timer(&mut self, id: &CheckId) {
+        let wake = self.machines.get(id).and_then(CheckMachine::next_deadline);
         self.timers.set(&Timer::Machine(id.clone()), wake);
     }
 
     /// Marks this node's entry for syncing to the catalog.
-    pub(super) fn mark_node(&mut self) {
+    pub(super) fn mark_node_dirty(&mut self) {
         self.generation += 1;
         self.pending.node = true;
     }
 
-    fn mark_service(&mut self, id: ServiceId) {
+    fn mark_service_dirty(&mut self, id: ServiceId) {
         self.generation += 1;
-        self.pending.service(id);
+        self.pending.add_service(id);
     }
 
-    fn mark_check(&mut self, id: CheckId) {
+    fn mark_check_dirty(&mut self, id: CheckId) {
         self.generation += 1;
         self.timers.set(&Timer::Output(id.clone()), None);
-        self.pending.check(id);
+        self.pending.add_check(id);
     }
 }
 

@@ -6,29 +6,29 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use herald_health::{Input, Mechanism, Report};
+use herald_health::{CheckInput, CheckKind, CheckResult};
 use herald_types::{CheckId, ServiceId};
 
-use super::super::turns::{Start, Weight};
+use super::super::scheduler::{RunClass, RunJob};
 use super::Core;
 
 /// The minimum interval between the first runs of two checks.
-const FIRST_RUNS_APART: Duration = Duration::from_millis(20);
+const FIRST_RUN_SPACING: Duration = Duration::from_millis(20);
 
 /// Lets new checks run immediately, so that new services are discoverable quickly, but at most 50
 /// per second, since there may be thousands at startup.
 #[derive(Debug, Default)]
-pub(super) struct FirstRuns {
+pub(super) struct FirstRunLimiter {
     next: Option<Instant>,
 }
 
-impl FirstRuns {
+impl FirstRunLimiter {
     /// Reserves a start time for a new check, or returns `None` if that would not precede its first
     /// scheduled run.
-    fn take(&mut self, now: Instant, turn: Instant) -> Option<Instant> {
+    fn reserve(&mut self, now: Instant, scheduled: Instant) -> Option<Instant> {
         let at = self.next.map_or(now, |next| next.max(now));
-        (at < turn).then(|| {
-            self.next = Some(at + FIRST_RUNS_APART);
+        (at < scheduled).then(|| {
+            self.next = Some(at + FIRST_RUN_SPACING);
             at
         })
     }
@@ -36,103 +36,106 @@ impl FirstRuns {
 
 impl Core {
     /// Returns whether any runs of this class are queued.
-    pub(crate) fn has_turns(&self, weight: Weight) -> bool {
-        self.turns.has(weight)
+    pub(crate) fn has_queued_runs(&self, class: RunClass) -> bool {
+        self.run_queue.has_queued(class)
     }
 
     /// Takes the next run to start.
-    pub(crate) fn take_turn(&mut self, weight: Weight) -> Option<Start> {
-        let turn = self.turns.pop(weight)?;
-        let definition = Arc::clone(&self.state.check(&turn.id)?.definition);
-        let octets_max = definition
-            .limits(self.limits.output_octets_max)
-            .output_octets_max;
-        Some(Start {
-            turn,
+    pub(crate) fn take_run(&mut self, class: RunClass) -> Option<RunJob> {
+        let scheduled = self.run_queue.pop(class)?;
+        let definition = Arc::clone(&self.state.check(&scheduled.id)?.definition);
+        let max_bytes = definition
+            .limits(self.limits.max_output_bytes)
+            .max_output_bytes;
+        Some(RunJob {
+            run: scheduled,
             definition,
-            octets_max,
+            max_output_bytes: max_bytes,
         })
     }
 
     /// Records the end of a run; `report` is `None` if it had no result. A run that is no longer
     /// current is ignored.
-    pub(crate) fn end_run(
+    pub(crate) fn finish_run(
         &mut self,
         now: Instant,
         id: &CheckId,
         number: u64,
-        report: Option<Report>,
+        report: Option<CheckResult>,
     ) {
         let machine = self.machines.get_mut(id);
-        let Some(machine) = machine.filter(|_| self.turns.end(id, number)) else {
+        let Some(machine) = machine.filter(|_| self.run_queue.finish(id, number)) else {
             return;
         };
-        let actions = machine.handle(now, report.map_or(Input::Abandoned, Input::Finished));
-        self.wind(id);
+        let actions = machine.handle(
+            now,
+            report.map_or(CheckInput::Abandoned, CheckInput::Finished),
+        );
+        self.reset_timer(id);
         if let Some(report) = actions.report {
-            self.show(now, id, report);
+            self.record_result(now, id, report);
         }
     }
 
     /// Queues a run that is due.
-    pub(super) fn queue(&mut self, now: Instant, id: &CheckId, due: Instant) {
+    pub(super) fn enqueue_run(&mut self, now: Instant, id: &CheckId, due: Instant) {
         let Some(local) = self.state.check(id) else {
             return;
         };
-        let weight = if local.definition.mechanism.is_heavy() {
-            Weight::Heavy
+        let class = if local.definition.mechanism.spawns_process() {
+            RunClass::Heavy
         } else {
-            Weight::Light
+            RunClass::Light
         };
         // If the queue is full, skip this run so that the check is scheduled again.
-        if !self.turns.push(id, weight, due)
+        if !self.run_queue.push(id, class, due)
             && let Some(machine) = self.machines.get_mut(id)
         {
-            machine.handle(now, Input::Abandoned);
+            machine.handle(now, CheckInput::Abandoned);
         }
     }
 
     /// Schedules a check at a random offset within its interval. A critical check, whose service is
-    /// not discoverable, also runs as soon as [`FirstRuns`] allows. An alias only reads state, so
+    /// not discoverable, also runs as soon as [`FirstRunLimiter`] allows. An alias only reads state, so
     /// it starts immediately.
-    pub(super) fn begin(&mut self, now: Instant, id: &CheckId, mechanism: &Mechanism) {
-        self.turns.cancel(id);
+    pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, mechanism: &CheckKind) {
+        self.run_queue.cancel(id);
         let interval = mechanism.interval().unwrap_or_default();
         let delay = match mechanism {
-            Mechanism::Alias { .. } => Duration::ZERO,
+            CheckKind::Alias { .. } => Duration::ZERO,
             _ => interval.mul_f64(self.random.random()),
         };
         if let Some(machine) = self.machines.get_mut(id) {
-            machine.begin(now, delay);
+            machine.start_schedule(now, delay);
             // A service that registers its check as passing may not be ready for it yet.
             if machine.is_critical()
                 && !delay.is_zero()
-                && let Some(at) = self.first_runs.take(now, now + delay)
+                && let Some(at) = self.first_runs.reserve(now, now + delay)
             {
-                machine.begin_early(at);
+                machine.schedule_early_run(at);
             }
         }
     }
 
     /// Wakes the aliases that watch this check.
-    pub(super) fn stir_about(&mut self, now: Instant, id: &CheckId) {
+    pub(super) fn wake_aliases_of_check(&mut self, now: Instant, id: &CheckId) {
         let Some(local) = self.state.check(id) else {
             return;
         };
-        let is_alias = matches!(local.definition.mechanism, Mechanism::Alias { .. });
+        let is_alias = matches!(local.definition.mechanism, CheckKind::Alias { .. });
         match local.check.service_id.clone() {
             // Aliases ignore node-level aliases.
             None if is_alias => {}
-            owner => self.stir(now, owner.as_ref()),
+            owner => self.wake_aliases(now, owner.as_ref()),
         }
     }
 
     /// Wakes the aliases that watch `service`, or the node.
-    pub(super) fn stir(&mut self, now: Instant, service: Option<&ServiceId>) {
-        for id in self.followers.of(service) {
+    pub(super) fn wake_aliases(&mut self, now: Instant, service: Option<&ServiceId>) {
+        for id in self.aliases.watching(service) {
             if let Some(machine) = self.machines.get_mut(&id) {
-                machine.hurry(now);
-                self.wind(&id);
+                machine.run_now(now);
+                self.reset_timer(&id);
             }
         }
     }

@@ -10,7 +10,7 @@ use herald_gossip::serf::LamportTime;
 use super::filters::{FilterError, Filters};
 
 /// Maximum combined size of the prefixed name and the encoded event.
-pub const OCTETS_MAX: usize = 512;
+pub const MAX_EVENT_BYTES: usize = 512;
 /// The format version of the events that this agent sends.
 const VERSION: u64 = 1;
 /// The length of an ID string. Clients derive a list's index from its characters.
@@ -50,7 +50,7 @@ pub enum EventError {
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// It is too long to be sent.
-    #[error("user event exceeds configured limit of {OCTETS_MAX} bytes before encoding")]
+    #[error("user event exceeds configured limit of {MAX_EVENT_BYTES} bytes before encoding")]
     Length,
 }
 
@@ -97,7 +97,7 @@ impl Event {
             return Err(EventError::Tag);
         }
         // Check the size first, so that an oversized expression is never compiled.
-        if EVENT_PREFIX.len() + event.name.len() + event.written().len() > OCTETS_MAX {
+        if EVENT_PREFIX.len() + event.name.len() + event.encode().len() > MAX_EVENT_BYTES {
             return Err(EventError::Length);
         }
         event.filters()?;
@@ -110,14 +110,16 @@ impl Event {
     /// The pool rejected the event; nothing was sent.
     pub async fn fire(&self, pool: &Pool) -> Result<(), PoolError> {
         let name = format!("{EVENT_PREFIX}{}", self.name);
-        pool.fire(&name, &self.written(), false).await.map(drop)
+        pool.fire_event(&name, &self.encode(), false)
+            .await
+            .map(drop)
     }
 
     /// Decodes the payload of a serf user event with the given Lamport time.
     ///
     /// # Errors
     /// [`ReceiveError`].
-    pub(super) fn receive(time: LamportTime, payload: &[u8]) -> Result<Self, ReceiveError> {
+    pub(super) fn decode(time: LamportTime, payload: &[u8]) -> Result<Self, ReceiveError> {
         let mut id = "";
         let mut event = Self {
             time,
@@ -125,13 +127,13 @@ impl Event {
         };
         let mut reader = Reader::new(payload);
         for _ in 0..reader.map()? {
-            match reader.text()? {
-                "ID" => id = reader.text()?,
-                "n" => reader.text()?.clone_into(&mut event.name),
-                "p" => reader.octets()?.clone_into(&mut event.payload),
-                "nf" => reader.text()?.clone_into(&mut event.node_filter),
-                "sf" => reader.text()?.clone_into(&mut event.service_filter),
-                "tf" => reader.text()?.clone_into(&mut event.tag_filter),
+            match reader.string()? {
+                "ID" => id = reader.string()?,
+                "n" => reader.string()?.clone_into(&mut event.name),
+                "p" => reader.bytes()?.clone_into(&mut event.payload),
+                "nf" => reader.string()?.clone_into(&mut event.node_filter),
+                "sf" => reader.string()?.clone_into(&mut event.service_filter),
+                "tf" => reader.string()?.clone_into(&mut event.tag_filter),
                 "v" => event.version = reader.unsigned()?,
                 _ => reader.skip()?,
             }
@@ -162,7 +164,7 @@ impl Event {
 
     /// Encodes the event as the payload of a serf user event, with sorted keys and without empty
     /// fields.
-    pub fn written(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.payload.len());
         let id = self.id.to_string();
         let before = [
@@ -176,13 +178,13 @@ impl Event {
         let mut writer = Writer::new(&mut out);
         writer.map(texts + usize::from(!self.payload.is_empty()) + 1);
         for (key, text) in before.iter().filter(is_given) {
-            writer.key(key).text(text);
+            writer.key(key).string(text);
         }
         if !self.payload.is_empty() {
-            writer.key("p").octets(&self.payload);
+            writer.key("p").bytes(&self.payload);
         }
         for (key, text) in after.iter().filter(is_given) {
-            writer.key(key).text(text);
+            writer.key(key).string(text);
         }
         writer.key("v").unsigned(self.version);
         out
@@ -201,23 +203,23 @@ mod tests {
         data_encoding::HEXLOWER.decode(CAPTURED.as_bytes()).unwrap()
     }
 
-    fn refusal(name: &str, payload: &[u8], filters: [&str; 3]) -> String {
+    fn error_message(name: &str, payload: &[u8], filters: [&str; 3]) -> String {
         let [node, service, tag] = filters;
         let refused = Event::new(name, payload, node, service, tag).unwrap_err();
         refused.to_string()
     }
 
     #[test]
-    fn an_event_of_the_reference_is_read_and_written_octet_for_octet() {
-        let event = Event::receive(7, &captured()).unwrap();
+    fn consul_event_round_trips_byte_for_byte() {
+        let event = Event::decode(7, &captured()).unwrap();
         assert_eq!(event.id.to_string(), "e036def2-2710-317b-03ce-e525727c5be1");
         assert_eq!((event.name.as_str(), event.version), ("sec", 1));
         assert_eq!((event.payload.as_slice(), event.time), (&b"top"[..], 7));
-        assert_eq!(event.written(), captured());
+        assert_eq!(event.encode(), captured());
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn events_round_trip() {
         for (payload, filters) in [
             (&b""[..], ["", "", ""]),
             (b"\xff\0", ["^n", "web", "v1|v2"]),
@@ -226,12 +228,12 @@ mod tests {
             let [node, service, tag] = filters;
             let mut event = Event::new("deploy", payload, node, service, tag).unwrap();
             event.time = 3;
-            assert_eq!(Event::receive(3, &event.written()).unwrap(), event);
+            assert_eq!(Event::decode(3, &event.encode()).unwrap(), event);
         }
     }
 
     #[test]
-    fn events_are_told_apart_by_the_index_that_clients_of_the_reference_derive() {
+    fn index_matches_what_consul_clients_derive() {
         let mut event = Event::new("a", b"", "", "", "").unwrap();
         event.id = "644bd222-a0fb-f654-dc14-b6e4dfff7339".parse().unwrap();
         assert_eq!(event.index(), 13_285_448_229_463_557_485);
@@ -240,42 +242,45 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_is_refused_with_the_reason() {
-        assert_eq!(refusal("", b"", ["", "", ""]), "Missing name");
+    fn invalid_event_is_rejected_with_reason() {
+        assert_eq!(error_message("", b"", ["", "", ""]), "Missing name");
         assert_eq!(
-            refusal("a", b"", ["", "", "v1"]),
+            error_message("a", b"", ["", "", "v1"]),
             "Cannot provide tag filter without service filter"
         );
         let too_long = "user event exceeds configured limit of 512 bytes before encoding";
-        assert_eq!(refusal("a", &[0; 600], ["", "", ""]), too_long);
-        assert_eq!(refusal("a", b"", [&"[".repeat(600), "", ""]), too_long);
+        assert_eq!(error_message("a", &[0; 600], ["", "", ""]), too_long);
+        assert_eq!(
+            error_message("a", b"", [&"[".repeat(600), "", ""]),
+            too_long
+        );
         for (filters, which) in [
             (["[", "", ""], "node"),
             (["", "[", ""], "service"),
             (["", "a", "["], "tag"),
         ] {
             let expected = format!("Invalid {which} filter: error parsing regexp: ");
-            let text = refusal("a", b"", filters);
+            let text = error_message("a", b"", filters);
             assert!(text.starts_with(&expected), "{text}");
         }
         let huge = r"\pL{1000}";
-        assert!(refusal("a", b"", [huge, "", ""]).contains("bytes"));
+        assert!(error_message("a", b"", [huge, "", ""]).contains("bytes"));
     }
 
     #[test]
-    fn the_limit_counts_every_octet() {
-        let written = Event::new("a", &[0; 256], "", "", "").unwrap().written();
-        let room = OCTETS_MAX - EVENT_PREFIX.len() - 1 - written.len() + 256;
-        assert!(Event::new("a", &vec![0; room], "", "", "").is_ok());
-        let more = Event::new("a", &vec![0; room + 1], "", "", "");
+    fn size_limit_is_exact() {
+        let written = Event::new("a", &[0; 256], "", "", "").unwrap().encode();
+        let max_payload = MAX_EVENT_BYTES - EVENT_PREFIX.len() - 1 - written.len() + 256;
+        assert!(Event::new("a", &vec![0; max_payload], "", "", "").is_ok());
+        let more = Event::new("a", &vec![0; max_payload + 1], "", "", "");
         assert_eq!(more, Err(EventError::Length));
     }
 
     #[test]
-    fn what_is_no_event_is_left_out() {
+    fn malformed_payload_is_rejected() {
         let whole = captured();
         for end in 0..whole.len() {
-            assert!(Event::receive(1, &whole[..end]).is_err(), "{end} octets");
+            assert!(Event::decode(1, &whole[..end]).is_err(), "{end} octets");
         }
         for id in [
             "",
@@ -286,13 +291,13 @@ mod tests {
             let mut out = Vec::new();
             let mut writer = Writer::new(&mut out);
             writer.map(1);
-            writer.key("ID").text(id);
-            assert_eq!(Event::receive(1, &out), Err(ReceiveError::Id), "{id:?}");
+            writer.key("ID").string(id);
+            assert_eq!(Event::decode(1, &out), Err(ReceiveError::Id), "{id:?}");
         }
     }
 
     #[test]
-    fn fields_to_come_are_passed_over() {
+    fn unknown_fields_are_skipped() {
         let mut out = Vec::new();
         let mut writer = Writer::old(&mut out);
         writer.map(3);
@@ -300,15 +305,15 @@ mod tests {
         writer.nil();
         writer
             .key("ID")
-            .text("e036def2-2710-317b-03ce-e525727c5be1");
-        writer.key("n").text("deploy");
-        assert_eq!(Event::receive(1, &out).unwrap().name, "deploy");
+            .string("e036def2-2710-317b-03ce-e525727c5be1");
+        writer.key("n").string("deploy");
+        assert_eq!(Event::decode(1, &out).unwrap().name, "deploy");
     }
 
     proptest::proptest! {
         #[test]
-        fn no_octets_make_reading_panic(octets in proptest::collection::vec(0_u8.., 0..200)) {
-            drop(Event::receive(1, &octets));
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(0_u8.., 0..200)) {
+            drop(Event::decode(1, &bytes));
         }
     }
 }

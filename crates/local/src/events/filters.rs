@@ -35,7 +35,7 @@ impl Filters {
     }
 
     /// Returns whether the event is meant for the agent on `node`, which has these services.
-    pub(super) fn take<'a>(
+    pub(super) fn matches_agent<'a>(
         &self,
         node: &str,
         mut services: impl Iterator<Item = &'a Service>,
@@ -84,12 +84,12 @@ mod tests {
             weights: Weights::default(),
             enable_tag_override: false,
             tagged_addresses: None,
-            rest: None,
+            passthrough: None,
         }
     }
 
     #[test]
-    fn an_event_is_for_whom_its_filters_match() {
+    fn filters_select_matching_agents() {
         let services = [
             service("web", "w1", &["v1", "blue"]),
             service("db", "d-1", &[]),
@@ -114,7 +114,7 @@ mod tests {
             let filters = Filters::new(node, service, tag).unwrap();
             let services = services.iter();
             assert_eq!(
-                filters.take("n1", services),
+                filters.matches_agent("n1", services),
                 taken,
                 "{node} {service} {tag}"
             );
@@ -122,8 +122,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_services_takes_no_event_for_services() {
+    fn service_filter_never_matches_node_without_services() {
         let filters = Filters::new("", ".*", "").unwrap();
-        assert!(!filters.take("n1", [].iter()));
+        assert!(!filters.matches_agent("n1", [].iter()));
     }
 }

@@ -5,7 +5,7 @@
 //! payload holds the user's data and filters. This module retains the latest events whose filters
 //! match this agent. `gossip` is responsible for spreading and deduplicating them.
 //!
-//! **Invariant**: at most [`KEPT_MAX`] events are retained, and events from the network are
+//! **Invariant**: at most [`MAX_RECENT_EVENTS`] events are retained, and events from the network are
 //! validated first.
 
 mod event;
@@ -22,36 +22,36 @@ use herald_gossip::serf::UserEvent;
 
 use crate::Local;
 
-pub use event::{Event, EventError, OCTETS_MAX, ReceiveError};
+pub use event::{Event, EventError, MAX_EVENT_BYTES, ReceiveError};
 pub use filters::FilterError;
 
 use filters::Filters;
 
 /// Maximum number of retained events. A new one evicts the oldest.
-pub const KEPT_MAX: usize = 256;
+pub const MAX_RECENT_EVENTS: usize = 256;
 /// The name of the event that asks agents to run a command. It is forwarded to subscribers but not
 /// retained.
-pub const EXECUTION: &str = "_rexec";
+pub const REMOTE_EXEC_EVENT: &str = "_rexec";
 /// Maximum number of queued remote execution events.
-const EXECUTIONS_MAX: usize = 32;
+const MAX_QUEUED_EXECUTIONS: usize = 32;
 
 /// Events in arrival order, newest last.
-pub type Recent = Arc<[Arc<Event>]>;
+pub type RecentEvents = Arc<[Arc<Event>]>;
 
 /// A handle to the events that this agent has received. Clones share the same events.
 #[derive(Clone, Debug)]
 pub struct Events {
-    recent: watch::Receiver<Recent>,
+    recent: watch::Receiver<RecentEvents>,
     executions: broadcast::Sender<Arc<Event>>,
 }
 
 impl Events {
     /// Subscribes to the list of retained events, which changes with each new one.
-    pub fn recent(&self) -> watch::Receiver<Recent> {
+    pub fn recent(&self) -> watch::Receiver<RecentEvents> {
         self.recent.clone()
     }
 
-    /// Subscribes to future [`EXECUTION`] events for this agent.
+    /// Subscribes to future [`REMOTE_EXEC_EVENT`] events for this agent.
     pub fn executions(&self) -> broadcast::Receiver<Arc<Event>> {
         self.executions.subscribe()
     }
@@ -59,24 +59,37 @@ impl Events {
 
 /// Starts a task that retains the incoming events whose filters match the node and services of
 /// `local`.
-pub fn start(heard: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tasks) -> Events {
-    let (keep, recent) = watch::channel(Recent::from([]));
-    let executions = broadcast::Sender::new(EXECUTIONS_MAX);
-    tasks.spawn(follow(heard, local, keep, executions.clone()));
+pub fn start(incoming: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tasks) -> Events {
+    let (recent_sender, recent) = watch::channel(RecentEvents::from([]));
+    let executions = broadcast::Sender::new(MAX_QUEUED_EXECUTIONS);
+    tasks.spawn(receive_loop(
+        incoming,
+        local,
+        recent_sender,
+        executions.clone(),
+    ));
     Events { recent, executions }
 }
 
-async fn follow(
-    mut heard: broadcast::Receiver<UserEvent>,
+async fn receive_loop(
+    mut incoming: broadcast::Receiver<UserEvent>,
     local: Local,
-    keep: watch::Sender<Recent>,
+    recent_sender: watch::Sender<RecentEvents>,
     executions: broadcast::Sender<Arc<Event>>,
 ) {
     loop {
-        match heard.recv().await.map(|told| select(&told, &local)) {
+        match incoming
+            .recv()
+            .await
+            .map(|user_event| accept(&user_event, &local))
+        {
             // There are no subscribers if remote execution is disabled.
-            Ok(Some(event)) if event.name == EXECUTION => drop(executions.send(event.into())),
-            Ok(Some(event)) => keep.send_modify(|recent| *recent = with(recent, event)),
+            Ok(Some(event)) if event.name == REMOTE_EXEC_EVENT => {
+                drop(executions.send(event.into()))
+            }
+            Ok(Some(event)) => {
+                recent_sender.send_modify(|recent| *recent = push_bounded(recent, event))
+            }
             Ok(None) => {}
             Err(RecvError::Lagged(missed)) => {
                 tracing::warn!(
@@ -90,18 +103,18 @@ async fn follow(
 }
 
 /// Decodes a serf user event, and returns it if it is an event for this agent.
-fn select(told: &UserEvent, local: &Local) -> Option<Event> {
-    if !told.name.starts_with(EVENT_PREFIX) {
+fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
+    if !user_event.name.starts_with(EVENT_PREFIX) {
         return None;
     }
-    let (event, filters) = receive(told)
+    let (event, filters) = decode(user_event)
         .inspect_err(
-            |error| tracing::debug!(name = %told.name, "ignoring an invalid event: {error}"),
+            |error| tracing::debug!(name = %user_event.name, "ignoring an invalid event: {error}"),
         )
         .ok()?;
     let state = local.state();
     let services = state.services().map(AsRef::as_ref);
-    if !filters.take(local.node_name().as_str(), services) {
+    if !filters.matches_agent(local.node_name().as_str(), services) {
         tracing::debug!(name = %event.name, id = %event.id, "an event is not for this agent");
         return None;
     }
@@ -109,15 +122,15 @@ fn select(told: &UserEvent, local: &Local) -> Option<Event> {
     Some(event)
 }
 
-fn receive(told: &UserEvent) -> Result<(Event, Filters), ReceiveError> {
-    let event = Event::receive(told.time, &told.payload)?;
+fn decode(user_event: &UserEvent) -> Result<(Event, Filters), ReceiveError> {
+    let event = Event::decode(user_event.time, &user_event.payload)?;
     let filters = event.filters()?;
     Ok((event, filters))
 }
 
 /// Returns `recent` with `event` appended, evicting the oldest if it is full.
-fn with(recent: &Recent, event: Event) -> Recent {
-    let surplus = (recent.len() + 1).saturating_sub(KEPT_MAX);
+fn push_bounded(recent: &RecentEvents, event: Event) -> RecentEvents {
+    let surplus = (recent.len() + 1).saturating_sub(MAX_RECENT_EVENTS);
     let newest = recent.iter().skip(surplus).cloned();
     newest.chain([Arc::new(event)]).collect()
 }
@@ -127,14 +140,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_events_are_kept_in_their_order() {
-        let mut recent = Recent::from([]);
-        for number in 0..KEPT_MAX + 3 {
+    fn latest_events_are_retained_in_order() {
+        let mut recent = RecentEvents::from([]);
+        for number in 0..MAX_RECENT_EVENTS + 3 {
             let event = Event::new(&number.to_string(), &[], "", "", "").unwrap();
-            recent = with(&recent, event);
+            recent = push_bounded(&recent, event);
         }
         let names: Vec<&str> = recent.iter().map(|event| event.name.as_str()).collect();
-        let expected: Vec<String> = (3..KEPT_MAX + 3).map(|number| number.to_string()).collect();
+        let expected: Vec<String> = (3..MAX_RECENT_EVENTS + 3)
+            .map(|number| number.to_string())
+            .collect();
         assert_eq!(names, expected);
     }
 }

@@ -19,15 +19,15 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
     for service in state.services() {
         let stored = entry.and_then(|entry| entry.instance(&service.id));
         if stored.is_none_or(|stored| !is_same_service(&stored.service, service)) {
-            differences.service(service.id.clone());
+            differences.add_service(service.id.clone());
         }
     }
     for local in state.checks() {
         let id = &local.check.id;
         let stored = entry.and_then(|entry| entry.check(id));
-        let any_output = core.output_waits(id);
-        if stored.is_none_or(|stored| !is_same(&stored.check, &local.check, any_output)) {
-            differences.check(id.clone());
+        let ignore_output = core.is_output_deferred(id);
+        if stored.is_none_or(|stored| !is_same_check(&stored.check, &local.check, ignore_output)) {
+            differences.add_check(id.clone());
         }
     }
     let Some(entry) = entry else {
@@ -35,25 +35,25 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
     };
     for id in entry.instances().map(|instance| &instance.service.id) {
         if state.service(id).is_none() && !id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
-            differences.service(id.clone());
+            differences.add_service(id.clone());
         }
     }
     for id in entry.checks().map(|stored| &stored.check.id) {
         if state.check(id).is_none() && !id.as_str().eq_ignore_ascii_case(SERF_HEALTH) {
-            differences.check(id.clone());
+            differences.add_check(id.clone());
         }
     }
     differences
 }
 
 fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
-    let open: Vec<_> = core
+    let overridable: Vec<_> = core
         .state()
         .services()
         .filter(|service| service.enable_tag_override)
         .cloned()
         .collect();
-    for service in open {
+    for service in overridable {
         if let Some(stored) = entry.and_then(|entry| entry.instance(&service.id))
             && stored.service.tags != service.tags
         {
@@ -64,26 +64,26 @@ fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
 
 /// Returns whether the catalog's service matches the agent's. Passthrough fields that a server
 /// added are ignored if the agent has none.
-fn is_same_service(stored: &Service, own: &Service) -> bool {
-    if own.rest.is_none() && stored.rest.is_some() {
+fn is_same_service(stored: &Service, local_entry: &Service) -> bool {
+    if local_entry.passthrough.is_none() && stored.passthrough.is_some() {
         let mut stored = stored.clone();
-        stored.rest = None;
-        stored == *own
+        stored.passthrough = None;
+        stored == *local_entry
     } else {
-        stored == own
+        stored == local_entry
     }
 }
 
-fn is_same(stored: &Check, own: &Check, any_output: bool) -> bool {
-    let any_rest = own.rest.is_none() && stored.rest.is_some();
-    if (any_output && stored.output != own.output) || any_rest {
+fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bool {
+    let ignore_passthrough = local_entry.passthrough.is_none() && stored.passthrough.is_some();
+    if (ignore_output && stored.output != local_entry.output) || ignore_passthrough {
         let mut stored = stored.clone();
-        if any_output {
-            stored.output.clone_from(&own.output);
+        if ignore_output {
+            stored.output.clone_from(&local_entry.output);
         }
-        stored.rest.clone_from(&own.rest);
-        stored == *own
+        stored.passthrough.clone_from(&local_entry.passthrough);
+        stored == *local_entry
     } else {
-        stored == own
+        stored == local_entry
     }
 }

@@ -5,36 +5,36 @@
 //! this node. Full syncs are less frequent in larger clusters, and one follows soon after a server
 //! joins, since that may know nothing of this node. Failed rounds are retried with exponential
 //! backoff, and entries stay pending until the catalog has them. A failure and the recovery are
-//! each logged once. Entries that a full catalog rejects are retried separately (`held`).
+//! each logged once. Entries that a full catalog rejects are retried separately (`deferred`).
 
 mod compare;
-mod held;
-mod pace;
+mod deferred;
 mod plan;
+mod schedule;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use held::{DeferredEntries, News};
+use deferred::{CapacityEvent, DeferredEntries};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use herald_api::{Api, Excerpt, MethodError};
+use herald_api::{Api, CatalogSubset, MethodError};
 use herald_base::clock;
-use herald_base::metrics::figures;
+use herald_base::metrics::metrics;
 use herald_store::catalog::Operation;
 use herald_types::{Consistency, RequestContext};
 
 use super::pending::DirtyEntries;
 use super::state::LocalState;
 use super::{Shared, SyncConfig, sleep_until};
-pub use pace::NodeCount;
+pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds its size in the log.
-const OPERATIONS_MAX: usize = 128;
+const MAX_OPERATIONS: usize = 128;
 
 /// How long an agent may take to find a server before a warning is logged.
-const JOINS: Duration = Duration::from_secs(10);
+const JOIN_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a new cluster may take to elect its first leader before a warning is logged. Operators
 /// often start servers by hand, one at a time.
@@ -42,28 +42,28 @@ const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
 
 /// Returns whether `error` is expected for an agent of this `age` that has not reached the catalog
 /// yet.
-fn is_normal_at_start(error: &MethodError, age: Duration) -> bool {
+fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool {
     match error {
-        MethodError::NoServers => age < JOINS,
+        MethodError::NoServers => age < JOIN_GRACE,
         // A client agent only receives this error as a string from a server.
         _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
     }
 }
 
 /// The task that syncs local changes to the catalog.
-pub(super) struct Sync {
+pub(super) struct Syncer {
     pub(super) shared: Arc<Shared>,
     pub(super) api: Api,
     pub(super) config: SyncConfig,
-    pub(super) counts: Counts,
+    pub(super) metrics: SyncMetrics,
 }
 
-figures! {
+metrics! {
     /// Metrics of catalog syncs.
-    pub(super) struct Counts {
+    pub(super) struct SyncMetrics {
         commands: Counter = "local_sync_commands", "Commands sent to the catalog";
         failures: Counter = "local_sync_failures", "Sync rounds that failed and were retried";
-        refusals: Counter = "local_sync_refusals", "Operations that the catalog rejected";
+        rejections: Counter = "local_sync_refusals", "Operations that the catalog rejected";
     }
 }
 
@@ -74,57 +74,60 @@ struct LastFailure(Option<MethodError>);
 impl LastFailure {
     /// Records a failed round. Returns whether to log it: it is the first failure, or has a new
     /// cause.
-    fn failure(&mut self, error: &MethodError) -> bool {
+    fn record_failure(&mut self, error: &MethodError) -> bool {
         let before = self.0.replace(error.clone());
         before.as_ref() != Some(error)
     }
 
     /// Records a successful round. Returns whether to log it, because the previous round failed.
-    fn success(&mut self) -> bool {
+    fn record_success(&mut self) -> bool {
         self.0.take().is_some()
     }
 }
 
-impl Sync {
+impl Syncer {
     /// Runs until the agent stops. The first full sync starts immediately.
     pub(super) async fn run(self) {
-        let begin = clock::now();
-        let mut compare_at = begin;
-        let mut pause = self.config.retry_min;
-        let mut told = LastFailure::default();
+        let started_at = clock::now();
+        let mut full_sync_at = started_at;
+        let mut backoff = self.config.min_backoff;
+        let mut last_failure = LastFailure::default();
         let mut has_synced = false;
-        let mut held = DeferredEntries::new(&self.config);
+        let mut deferred = DeferredEntries::new(&self.config);
         loop {
             tokio::select! {
                 () = self.shared.sync_wake.notified() => {}
-                () = sleep_until(held.retry_at()) => self.shared.core().pending().merge(held.take()),
-                () = tokio::time::sleep_until(compare_at) => {}
+                () = sleep_until(deferred.retry_at()) => self.shared.core().pending().merge(deferred.take()),
+                () = tokio::time::sleep_until(full_sync_at) => {}
                 () = self.shared.servers_wake.notified() => {
-                    compare_at = compare_at.min(clock::now() + pace::after_server());
+                    full_sync_at = full_sync_at.min(clock::now() + schedule::server_join_delay());
                     continue;
                 }
             }
-            match self.round(compare_at, &mut held).await {
-                Ok(compared) => {
+            match self.sync_round(full_sync_at, &mut deferred).await {
+                Ok(did_full_sync) => {
                     has_synced = true;
-                    tell_of(held.settle(&self.config));
-                    if told.success() {
+                    log_capacity_event(deferred.finish_round(&self.config));
+                    if last_failure.record_success() {
                         tracing::info!("syncing to the catalog succeeded again");
                     }
-                    if compared {
+                    if did_full_sync {
                         let nodes = self.config.nodes.get();
-                        compare_at = clock::now() + pace::next(self.config.interval, nodes);
+                        full_sync_at =
+                            clock::now() + schedule::full_sync_delay(self.config.interval, nodes);
                     }
-                    pause = self.config.retry_min;
+                    backoff = self.config.min_backoff;
                 }
                 Err(error) => {
-                    self.counts.failures.inc();
-                    let age = clock::now().saturating_duration_since(begin);
-                    if (has_synced || !is_normal_at_start(&error, age)) && told.failure(&error) {
+                    self.metrics.failures.inc();
+                    let age = clock::now().saturating_duration_since(started_at);
+                    if (has_synced || !is_expected_at_startup(&error, age))
+                        && last_failure.record_failure(&error)
+                    {
                         tracing::warn!("syncing to the catalog failed, will retry: {error}");
                     }
-                    self.pause(pause).await;
-                    pause = (pause * 2).min(self.config.retry_max);
+                    self.back_off(backoff).await;
+                    backoff = (backoff * 2).min(self.config.max_backoff);
                     self.shared.sync_wake.notify_one();
                 }
             }
@@ -132,34 +135,35 @@ impl Sync {
     }
 
     /// Waits out the backoff after a failure, or less if a server joins.
-    async fn pause(&self, pause: Duration) {
+    async fn back_off(&self, backoff: Duration) {
         tokio::select! {
-            () = tokio::time::sleep(pace::staggered(pause)) => {}
+            () = tokio::time::sleep(schedule::with_jitter(backoff)) => {}
             () = self.shared.servers_wake.notified() => {
-                tokio::time::sleep(pace::after_server().min(pause)).await;
+                tokio::time::sleep(schedule::server_join_delay().min(backoff)).await;
             }
         }
     }
 
     /// Sends the pending entries, after a full comparison if one is due. Returns whether it did a
     /// full sync.
-    async fn round(
+    async fn sync_round(
         &self,
-        compare_at: Instant,
-        held: &mut DeferredEntries,
+        full_sync_at: Instant,
+        deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
-        let compare = compare_at <= clock::now() || self.shared.core().pending().compare;
-        let (work, state, generation) = self.gather(compare).await?;
-        match self.tell(&work, &state, held).await {
+        let full_sync =
+            full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
+        let (work, state, generation) = self.collect_work(full_sync).await?;
+        match self.send_entries(&work, &state, deferred).await {
             Ok(all) => {
                 self.shared.synced.send_replace(generation);
-                if !all && !compare {
+                if !all && !full_sync {
                     // The catalog has probably lost the service of a check, which a full sync will
                     // find.
-                    self.shared.core().pending().compare = true;
+                    self.shared.core().pending().needs_full_sync = true;
                     self.shared.sync_wake.notify_one();
                 }
-                Ok(compare)
+                Ok(full_sync)
             }
             Err(error) => {
                 let mut core = self.shared.core();
@@ -172,16 +176,19 @@ impl Sync {
 
     /// Returns the entries to send, the state to read them from, and the generation that sending
     /// them completes.
-    async fn gather(&self, compare: bool) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
+    async fn collect_work(
+        &self,
+        full_sync: bool,
+    ) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
         let node = self.shared.node.load_full();
-        let catalog = if compare {
+        let catalog = if full_sync {
             let context = RequestContext {
                 consistency: Consistency::Stale,
                 ..RequestContext::default()
             };
             Some(
                 self.api
-                    .excerpt(&context, Excerpt::Node(&node.name))
+                    .fetch_catalog(&context, CatalogSubset::Node(&node.name))
                     .await?,
             )
         } else {
@@ -193,7 +200,7 @@ impl Sync {
             let entry = catalog.catalog.node(&node.name);
             let found = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
             work.merge_unbounded(found);
-            work.compare = false;
+            work.needs_full_sync = false;
         }
         self.shared.publish(&mut core);
         Ok((work, core.state().clone(), core.generation()))
@@ -203,37 +210,37 @@ impl Sync {
     /// might fix. If a batch is rejected, its operations are sent one by one, so that one cannot
     /// block the others. Entries that lack permission count as synced until the next full sync, and
     /// those that exceed the catalog's capacity are deferred.
-    async fn tell(
+    async fn send_entries(
         &self,
         work: &DirtyEntries,
         state: &LocalState,
-        held: &mut DeferredEntries,
+        deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
         let operations = plan::operations(&self.shared.node.load(), state, work);
         let context = RequestContext::default();
-        let mut refused = false;
+        let mut rejected = false;
         let mut denied = None;
-        for chunk in operations.chunks(OPERATIONS_MAX) {
+        for chunk in operations.chunks(MAX_OPERATIONS) {
             if self.write(&context, chunk).await?.is_none() {
                 continue;
             }
             for operation in chunk {
                 let one = std::slice::from_ref(operation);
-                let Some(refusal) = self.write(&context, one).await? else {
+                let Some(rejection) = self.write(&context, one).await? else {
                     continue;
                 };
-                self.counts.refusals.inc();
-                if refusal.is_full() {
-                    held.hold(operation, refusal);
+                self.metrics.rejections.inc();
+                if rejection.is_full() {
+                    deferred.defer(operation, rejection);
                     // A status change must not wait for an entry that needs more capacity.
-                    for check in plan::checks_alone(operation) {
+                    for check in plan::split_checks(operation) {
                         self.write(&context, &[check]).await?;
                     }
-                } else if refusal.is_denied() {
-                    denied = Some(refusal);
+                } else if rejection.is_denied() {
+                    denied = Some(rejection);
                 } else {
-                    tracing::error!("the catalog rejected an entry of this node: {refusal}");
-                    refused = true;
+                    tracing::error!("the catalog rejected an entry of this node: {rejection}");
+                    rejected = true;
                 }
             }
         }
@@ -242,7 +249,7 @@ impl Sync {
                 "this agent lacks permission to sync some of its entries to the catalog: {denied}"
             );
         }
-        Ok(!refused)
+        Ok(!rejected)
     }
 
     /// Sends one command, conditional on this machine owning the node. Returns the catalog's error
@@ -256,26 +263,28 @@ impl Sync {
         context: &RequestContext,
         operations: &[Operation],
     ) -> Result<Option<MethodError>, MethodError> {
-        self.counts.commands.inc();
+        self.metrics.commands.inc();
         let node = self.shared.node.load();
-        let own = node.id.map(|id| Operation::Own(node.name.clone(), id));
+        let own = node
+            .id
+            .map(|id| Operation::CheckOwnership(node.name.clone(), id));
         let operations = own.into_iter().chain(operations.iter().cloned());
         match self.api.apply(context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),
-            Err(error) if error.is_refusal() => Ok(Some(error)),
+            Err(error) if error.is_rejection() => Ok(Some(error)),
             Err(error) => Err(error),
         }
     }
 }
 
-fn tell_of(news: Option<News>) {
-    match news {
-        Some(News::Full(count, first)) => tracing::error!(
+fn log_capacity_event(event: Option<CapacityEvent>) {
+    match event {
+        Some(CapacityEvent::Full(count, first)) => tracing::error!(
             "the catalog is full: {count} entries of this node will be retried until it \
              has capacity: {first}"
         ),
-        Some(News::Taken) => {
+        Some(CapacityEvent::Recovered) => {
             tracing::info!("the catalog has capacity again for this node's entries")
         }
         None => {}

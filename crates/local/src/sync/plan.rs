@@ -58,7 +58,7 @@ pub(super) fn operations(
 }
 
 /// Splits out one operation for each check that `operation` registers together with something else.
-pub(super) fn checks_alone(operation: &Operation) -> Vec<Operation> {
+pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
     match operation {
         Operation::Register(all) if all.service.is_some() || all.checks.len() > 1 => {
             let alone = |check: &Check| register(&all.node, true, None, vec![check.clone()]);

@@ -18,13 +18,15 @@ use herald_types::{Address, Check, Member, MemberStatus, Meta, Node, NodeId, Nod
 
 use super::*;
 use crate::definition::tests::{service, ttl};
-use crate::{self as local, CheckDefinition, Config, Limits, Local, Report, ServiceDefinition};
+use crate::{
+    self as local, CheckDefinition, CheckResult, Config, Limits, Local, ServiceDefinition,
+};
 
 /// Longer than any test, so whatever waits this long never happens.
 const NEVER: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(20);
 
-struct Agent {
+struct TestAgent {
     local: Local,
     api: Api,
     reader: Reader,
@@ -35,22 +37,22 @@ struct Agent {
 
 /// Starts a catalog with the operations `before` applied, and an agent named `n1` that does a full
 /// sync every `interval`.
-async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
+async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
     let (tasks, raft_tasks, metrics) = (Tasks::new(), Tasks::new(), Metrics::new());
     let (writer, reader) = store::open_server();
-    let proposer = raft::alone(writer, &metrics, &raft_tasks).await;
+    let proposer = raft::start_single_node(writer, &metrics, &raft_tasks).await;
     let api = herald_api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
-        wait_default: NEVER,
-        wait_max: NEVER,
+        default_query_time: NEVER,
+        max_query_time: NEVER,
         translate_wan_addrs: false,
         limits: herald_api::Limits::default(),
     };
     let api = Api::new(api, reader.clone(), proposer.clone());
     api.apply(&RequestContext::default(), before).await.unwrap();
     let node = node("n1");
-    let member = leader::Config {
+    let member = leader::ReconcilerConfig {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: SOON,
@@ -62,14 +64,14 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         limits: Limits::default(),
         sync: SyncConfig {
             interval,
-            retry_min: SOON,
-            acknowledge_wait: NEVER,
+            min_backoff: SOON,
+            ack_timeout: NEVER,
             ..SyncConfig::default()
         },
         data_dir: None,
     };
     let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
-    let agent = Agent {
+    let agent = TestAgent {
         local,
         api,
         reader,
@@ -85,18 +87,18 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
 
 /// Returns a member list with one server, at `node`.
 fn members(node: &Node) -> Arc<[Member]> {
-    let agent = tags::Agent {
+    let agent = tags::AgentTags {
         node: node.name.clone(),
         id: node.id.unwrap_or_else(NodeId::random),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        server: Some(tags::AgentServer {
+        server: Some(tags::ServerTags {
             port: 8300,
             wan_join_port: None,
             bootstrap: true,
             expect: 0,
             tls: false,
-            commands: store::KIND_NEWEST,
+            max_command_kind: store::LATEST_KIND,
         }),
     };
     let member = Member {
@@ -110,7 +112,7 @@ fn members(node: &Node) -> Arc<[Member]> {
     [member].into()
 }
 
-impl Agent {
+impl TestAgent {
     async fn register(&self, name: &str, checks: &[CheckDefinition]) {
         let definition = ServiceDefinition {
             service: service(name, name),
@@ -128,12 +130,12 @@ impl Agent {
     }
 
     async fn report(&self, id: &str, status: Status, output: &str) {
-        let report = Report {
+        let report = CheckResult {
             status,
             output: output.into(),
         };
         self.local
-            .report(&id.parse().unwrap(), report)
+            .update_ttl(&id.parse().unwrap(), report)
             .await
             .unwrap();
     }
@@ -151,7 +153,7 @@ impl Agent {
     }
 }
 
-impl Drop for Agent {
+impl Drop for TestAgent {
     fn drop(&mut self) {
         self.tasks.stopping().cancel();
         self.raft_tasks.stopping().cancel();
@@ -159,13 +161,13 @@ impl Drop for Agent {
 }
 
 async fn eventually(mut condition: impl FnMut() -> bool) {
-    let patience = Duration::from_secs(10);
+    let timeout = Duration::from_secs(10);
     let met = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(patience, met)
+    tokio::time::timeout(timeout, met)
         .await
         .expect("the condition is met in time");
 }
@@ -199,7 +201,7 @@ fn node_check(id: &str) -> Check {
         service_id: None,
         check_type: herald_types::CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
@@ -208,7 +210,7 @@ fn name(text: &str) -> NodeName {
 }
 
 #[tokio::test]
-async fn what_was_registered_is_in_the_catalog_and_in_dns_at_once() {
+async fn registration_is_immediately_in_catalog_and_dns() {
     let agent = start(NEVER, Vec::new()).await;
     let mut passing = ttl("", 60);
     passing.status = Some(Status::Passing);
@@ -225,7 +227,7 @@ async fn what_was_registered_is_in_the_catalog_and_in_dns_at_once() {
 }
 
 #[tokio::test]
-async fn the_node_has_its_own_entry_with_the_servers_service() {
+async fn node_is_registered_with_the_consul_service() {
     let agent = start(NEVER, Vec::new()).await;
     let state = agent.reader.state();
     assert_eq!(
@@ -238,7 +240,7 @@ async fn the_node_has_its_own_entry_with_the_servers_service() {
 }
 
 #[tokio::test]
-async fn entries_of_this_node_that_the_agent_does_not_know_go_and_others_stay() {
+async fn unknown_entries_are_removed_from_this_node_only() {
     let before = vec![registration("n1", "stray"), registration("n2", "theirs")];
     let agent = start(NEVER, before).await;
     eventually(|| agent.instance("stray").is_none() && agent.check("check-stray").is_none()).await;
@@ -251,7 +253,7 @@ async fn entries_of_this_node_that_the_agent_does_not_know_go_and_others_stay() 
 }
 
 #[tokio::test]
-async fn entries_that_the_catalog_lost_come_back() {
+async fn entries_lost_by_the_catalog_are_restored() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[ttl("", 60)]).await;
     let lost = Deregistration::Node(agent.node.name.clone());
@@ -267,7 +269,7 @@ async fn entries_that_the_catalog_lost_come_back() {
 }
 
 #[tokio::test]
-async fn entries_that_others_changed_are_put_right() {
+async fn entries_changed_by_others_are_corrected() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[]).await;
     let mut changed = service("web", "web");
@@ -291,7 +293,7 @@ async fn entries_that_others_changed_are_put_right() {
 }
 
 #[tokio::test]
-async fn a_check_whose_service_the_catalog_lost_brings_it_back() {
+async fn check_update_restores_its_lost_service() {
     let agent = start(NEVER, Vec::new()).await;
     agent.register("web", &[ttl("", 60)]).await;
     let id = "web".parse().unwrap();
@@ -307,7 +309,7 @@ async fn a_check_whose_service_the_catalog_lost_brings_it_back() {
 }
 
 #[tokio::test]
-async fn another_output_alone_does_not_reach_the_catalog_by_comparison() {
+async fn full_sync_does_not_send_deferred_output() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[ttl("", 60)]).await;
     agent.report("service:web", Status::Passing, "one").await;
@@ -323,7 +325,7 @@ async fn another_output_alone_does_not_reach_the_catalog_by_comparison() {
 }
 
 #[tokio::test]
-async fn tags_that_others_may_change_are_taken_on() {
+async fn overridden_tags_are_adopted() {
     let agent = start(SOON, Vec::new()).await;
     let mut open = service("web", "web");
     open.enable_tag_override = true;
@@ -351,7 +353,7 @@ async fn tags_that_others_may_change_are_taken_on() {
 }
 
 #[tokio::test]
-async fn a_refused_entry_does_not_hold_up_the_others() {
+async fn rejected_entry_does_not_block_others() {
     // Another live node has this node's name, with a different ID.
     let mut taken = node("n1");
     taken.id = Some(herald_types::NodeId::random());
@@ -367,14 +369,14 @@ async fn a_refused_entry_does_not_hold_up_the_others() {
 }
 
 #[tokio::test]
-async fn what_a_full_catalog_refuses_enters_once_there_is_room_and_the_others_at_once() {
+async fn full_catalog_defers_new_entries_but_not_removals() {
     let agent = start(NEVER, Vec::new()).await;
-    agent.api.capacity().catalog.set_octets_max(1);
+    agent.api.capacity().catalog.set_max_bytes(1);
     agent.register("web", &[ttl("", 60)]).await;
     let id = "first".parse().unwrap();
     agent.local.deregister_service(&id).await.unwrap();
     assert!(agent.instance("first").is_none() && agent.instance("web").is_none());
-    agent.api.capacity().catalog.set_octets_max(0);
+    agent.api.capacity().catalog.set_max_bytes(0);
     eventually(|| {
         agent
             .instance("web")
@@ -384,40 +386,46 @@ async fn what_a_full_catalog_refuses_enters_once_there_is_room_and_the_others_at
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_catalog_is_told_of_once_and_tried_at_growing_intervals() {
+async fn full_catalog_is_logged_once_and_retried_with_backoff() {
     let config = SyncConfig::default();
-    let mut held = DeferredEntries::new(&config);
-    assert_eq!(held.settle(&config), None);
-    let full = || MethodError::Remote(herald_api::RemoteError::Refused("full".into()));
-    let mut pauses = Vec::new();
+    let mut deferred = DeferredEntries::new(&config);
+    assert_eq!(deferred.finish_round(&config), None);
+    let full = || MethodError::Remote(herald_api::RemoteError::Rejected("full".into()));
+    let mut delays = Vec::new();
     for round in 0..10 {
-        held.hold(&registration("n1", "a"), full());
-        held.hold(&registration("n1", "b"), full());
-        let news = held.settle(&config);
-        assert_eq!(news, (round == 0).then(|| News::Full(4, full())));
+        deferred.defer(&registration("n1", "a"), full());
+        deferred.defer(&registration("n1", "b"), full());
+        let event = deferred.finish_round(&config);
+        assert_eq!(event, (round == 0).then(|| CapacityEvent::Full(4, full())));
         // Rounds in between change nothing.
-        let retry_at = held.retry_at().unwrap();
-        assert_eq!(held.settle(&config), None);
-        assert_eq!(held.retry_at(), Some(retry_at));
-        pauses.push(retry_at - clock::now());
-        assert_eq!(held.take().len(), 4);
+        let retry_at = deferred.retry_at().unwrap();
+        assert_eq!(deferred.finish_round(&config), None);
+        assert_eq!(deferred.retry_at(), Some(retry_at));
+        delays.push(retry_at - clock::now());
+        assert_eq!(deferred.take().len(), 4);
     }
-    assert!(pauses[0] <= config.retry_min * 2 && pauses[9] >= config.retry_max);
-    assert_eq!(held.settle(&config), Some(News::Taken));
-    assert_eq!((held.settle(&config), held.retry_at()), (None, None));
+    assert!(delays[0] <= config.min_backoff * 2 && delays[9] >= config.max_backoff);
+    assert_eq!(
+        deferred.finish_round(&config),
+        Some(CapacityEvent::Recovered)
+    );
+    assert_eq!(
+        (deferred.finish_round(&config), deferred.retry_at()),
+        (None, None)
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_registration_stands_though_nobody_takes_writes() {
+async fn registration_succeeds_while_catalog_is_unavailable() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
     let (writer, reader) = store::open_server();
-    let proposer = raft::alone(writer, &metrics, &tasks).await;
+    let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
     assert!(tasks.stop(NEVER).await);
     let api = herald_api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
-        wait_default: NEVER,
-        wait_max: NEVER,
+        default_query_time: NEVER,
+        max_query_time: NEVER,
         translate_wan_addrs: false,
         limits: herald_api::Limits::default(),
     };
@@ -431,19 +439,19 @@ async fn a_registration_stands_though_nobody_takes_writes() {
     let api = Api::new(api, reader, proposer);
     let tasks = Tasks::new();
     let local = local::start(config, api, &metrics, &tasks).unwrap();
-    let begin = clock::now();
+    let started_at = clock::now();
     let definition = ServiceDefinition {
         service: service("web", "web"),
         checks: vec![ttl("", 10)],
     };
     local.register_service(definition, false).await.unwrap();
-    assert_eq!(begin.elapsed(), Duration::from_millis(250));
+    assert_eq!(started_at.elapsed(), Duration::from_millis(250));
     let check = "service:web".parse().unwrap();
-    let passing = Report {
+    let passing = CheckResult {
         status: Status::Passing,
         output: "hi".into(),
     };
-    local.report(&check, passing).await.unwrap();
+    local.update_ttl(&check, passing).await.unwrap();
     let shown = || {
         let state = local.state();
         state.check(&check).map(|local| local.check.status)
@@ -456,13 +464,13 @@ async fn a_registration_stands_though_nobody_takes_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_agent_without_servers_keeps_its_own_services() {
+async fn client_agent_without_servers_keeps_its_services() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
     let api = api_without_servers(herald_api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
-        wait_default: NEVER,
-        wait_max: NEVER,
+        default_query_time: NEVER,
+        max_query_time: NEVER,
         translate_wan_addrs: false,
         limits: herald_api::Limits::default(),
     });
@@ -482,7 +490,7 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
     assert!(local.state().service(&"web".parse().unwrap()).is_some());
     // It keeps retrying with growing backoff, which levels off at 15 to 30 s.
     let failures = || {
-        let text = metrics.text();
+        let text = metrics.to_openmetrics();
         let line = text.lines().find_map(|line| {
             line.strip_prefix("herald_local_sync_failures_total ")?
                 .parse::<u32>()
@@ -497,13 +505,13 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
+async fn joining_server_triggers_immediate_retry() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
     let api = api_without_servers(herald_api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
-        wait_default: NEVER,
-        wait_max: NEVER,
+        default_query_time: NEVER,
+        max_query_time: NEVER,
         translate_wan_addrs: false,
         limits: herald_api::Limits::default(),
     });
@@ -512,8 +520,8 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
         server: false,
         limits: Limits::default(),
         sync: SyncConfig {
-            retry_min: NEVER,
-            retry_max: NEVER,
+            min_backoff: NEVER,
+            max_backoff: NEVER,
             ..SyncConfig::default()
         },
         data_dir: None,
@@ -521,7 +529,7 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
     let local = local::start(config, api, &metrics, &tasks).unwrap();
     let failures = || {
         metrics
-            .text()
+            .to_openmetrics()
             .contains("herald_local_sync_failures_total 2")
     };
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -532,37 +540,37 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
 }
 
 #[test]
-fn only_what_would_be_refused_again_is_a_refusal() {
+fn only_permanent_errors_count_as_rejections() {
     // A node name that looks like a denial must not be taken for one.
-    let missing = MethodError::Refused(
-        catalog::Refusal::MissingService {
+    let missing = MethodError::Rejected(
+        catalog::CatalogError::MissingService {
             node: "Permission denied".into(),
         }
         .into(),
     );
-    assert!(missing.is_refusal() && !missing.is_denied());
-    assert!(!MethodError::NoPathToDatacenter.is_refusal());
+    assert!(missing.is_rejection() && !missing.is_denied());
+    assert!(!MethodError::NoPathToDatacenter.is_rejection());
     let denied = MethodError::Remote(herald_api::RemoteError::Denied("Permission denied".into()));
-    assert!(denied.is_refusal() && denied.is_denied());
+    assert!(denied.is_rejection() && denied.is_denied());
 }
 
 #[test]
-fn the_same_failure_is_told_once() {
-    let mut told = LastFailure::default();
+fn repeated_failure_is_logged_once() {
+    let mut last_failure = LastFailure::default();
     let no_servers = || MethodError::NoServers;
     let no_path = MethodError::NoPathToDatacenter;
-    assert!(!told.success());
-    assert!(told.failure(&no_servers()));
-    assert!(!told.failure(&no_servers()));
-    assert!(told.failure(&no_path));
-    assert!(!told.failure(&no_path));
-    assert!(told.success());
-    assert!(!told.success());
-    assert!(told.failure(&no_path));
+    assert!(!last_failure.record_success());
+    assert!(last_failure.record_failure(&no_servers()));
+    assert!(!last_failure.record_failure(&no_servers()));
+    assert!(last_failure.record_failure(&no_path));
+    assert!(!last_failure.record_failure(&no_path));
+    assert!(last_failure.record_success());
+    assert!(!last_failure.record_success());
+    assert!(last_failure.record_failure(&no_path));
 }
 
 #[test]
-fn a_service_and_its_checks_form_one_registration() {
+fn service_and_its_checks_form_one_registration() {
     let mut core = crate::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
     let definition = ServiceDefinition {
         service: service("web", "web"),
@@ -580,7 +588,7 @@ fn a_service_and_its_checks_form_one_registration() {
 }
 
 #[test]
-fn checks_are_removed_after_their_service_has_changed_or_gone() {
+fn checks_are_removed_after_their_service_is_changed_or_removed() {
     let mut core = crate::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
     let definition = |id, checks| ServiceDefinition {
         service: service("web", id),
@@ -610,5 +618,5 @@ fn checks_are_removed_after_their_service_has_changed_or_gone() {
 fn api_without_servers(config: herald_api::Config) -> Api {
     let pools = herald_rpc::PoolConfig::default();
     let servers = herald_api::Servers::new(&pools, &Metrics::new(), &Tasks::new());
-    Api::through(config, servers)
+    Api::for_client(config, servers)
 }

@@ -1,7 +1,7 @@
 //! The running openraft instance, with the state that writes and reads share.
 
-pub(super) mod recall;
 pub(super) mod timers;
+pub(super) mod vote_guard;
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -21,85 +21,85 @@ use herald_store::{Outcome, stored};
 use herald_types::Index;
 
 use self::timers::Timers;
-use super::log_store::Condition;
-use super::peer::Asks;
+use super::log_store::LogStatus;
+use super::peer::PeerClient;
 use super::state_machine::StateMachine;
 use super::status::Status;
 use super::types::{Proposal, ServerId, Types};
 
 /// openraft's node, with herald's state machine.
-pub(super) type Library = openraft::Raft<Types, StateMachine>;
+pub(super) type OpenRaft = openraft::Raft<Types, StateMachine>;
 
 /// Returns whether all servers in the cluster can decode a timestamp in a command.
-type StampRule = Box<dyn Fn(&Status) -> bool + Send + Sync>;
+type TimestampRule = Box<dyn Fn(&Status) -> bool + Send + Sync>;
 
 /// Why a submitted command has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SubmitError {
     /// The server is not the leader. The command was not applied and never will be.
-    NotLeading,
+    NotLeader,
     /// The command may or may not be applied.
     Unknown,
     /// This server has stopped. The command was not applied.
     Stopped,
     /// This server is the leader, but its disk is full. The command was not applied.
-    NoRoom,
+    DiskFull,
 }
 
 /// The state of this server that writes and reads need.
 #[derive(Clone)]
 pub(super) struct Core {
     pub(super) id: ServerId,
-    pub(super) library: Library,
-    pub(super) asks: Arc<dyn Asks>,
+    pub(super) openraft: OpenRaft,
+    pub(super) peer_client: Arc<dyn PeerClient>,
     pub(super) status: watch::Sender<Arc<Status>>,
     pub(super) applied: watch::Sender<Index>,
     pub(super) timers: Timers,
-    pub(super) hold: Duration,
-    pub(super) deadline: Duration,
+    pub(super) hold_timeout: Duration,
+    pub(super) write_timeout: Duration,
     /// Whether this server is about to leave the cluster permanently.
     pub(super) leaving: Arc<AtomicBool>,
-    pub(super) stamp_rule: Arc<OnceLock<StampRule>>,
-    pub(super) log: watch::Receiver<Condition>,
-    pub(super) recall: Arc<recall::Recall>,
+    pub(super) timestamp_rule: Arc<OnceLock<TimestampRule>>,
+    pub(super) log_status: watch::Receiver<LogStatus>,
+    pub(super) vote_guard: Arc<vote_guard::VoteGuard>,
     /// When this server last heard from a leader.
-    pub(super) heard: Arc<Mutex<Option<Instant>>>,
+    pub(super) last_heard: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Where to send a command or a read.
 pub(super) enum Destination {
     /// This server is the leader.
-    Here,
+    Local,
     /// Another server is the leader.
-    There(ServerId, SocketAddr),
+    Remote(ServerId, SocketAddr),
     /// No leader is known.
-    Nowhere,
+    NoLeader,
 }
 
 impl Core {
     /// Returns where to send a command or a read, according to the current status.
-    pub(super) fn way(&self) -> Destination {
+    pub(super) fn destination(&self) -> Destination {
         let status = self.status.borrow();
-        if status.leads() {
-            return Destination::Here;
+        if status.is_leader() {
+            return Destination::Local;
         }
         match (status.leader, status.leader_address) {
             (Some(leader), Some(address)) if leader != self.id => {
-                Destination::There(leader, address)
+                Destination::Remote(leader, address)
             }
-            _ => Destination::Nowhere,
+            _ => Destination::NoLeader,
         }
     }
 
     pub(super) fn is_voter(&self, id: ServerId) -> bool {
-        let metrics = self.library.metrics();
+        let metrics = self.openraft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.voter_ids().contains(&id)
     }
 
     /// Returns whether the log is waiting for disk space.
-    pub(super) fn is_full(&self) -> bool {
-        *self.log.borrow() == Condition::Full
+    pub(super) fn is_disk_full(&self) -> bool {
+        *self.log_status.borrow() == LogStatus::DiskFull
     }
 
     /// Appends commands to the log if this server is the leader, and waits for their outcomes up to
@@ -111,25 +111,25 @@ impl Core {
         reservation: impl Send + 'static,
     ) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
-        if self.is_full() {
-            return vec![Err(SubmitError::NoRoom); count];
+        if self.is_disk_full() {
+            return vec![Err(SubmitError::DiskFull); count];
         }
-        let time = self.stamps().then(clock::timestamp);
+        let time = self.timestamps_enabled().then(clock::timestamp);
         let commands = commands.into_iter().map(move |command| match time {
             Some(time) => Proposal(stored::stamp(command, time)),
             None => Proposal(command),
         });
-        let library = self.library.clone();
+        let raft = self.openraft.clone();
         let mut collect = Box::pin(async move {
             let _reservation = reservation;
-            let Ok(mut written) = library.client_write_many(commands).await else {
+            let Ok(mut written) = raft.client_write_many(commands).await else {
                 return vec![Err(SubmitError::Stopped); count];
             };
             let mut results = Vec::with_capacity(count);
             while let Some(result) = written.next().await {
                 results.push(match result {
                     Ok(Ok(written)) => written.response.0.ok_or(SubmitError::Unknown),
-                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(SubmitError::NotLeading),
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(SubmitError::NotLeader),
                     Ok(Err(_)) | Err(_) => Err(SubmitError::Unknown),
                 });
             }
@@ -137,8 +137,11 @@ impl Core {
         });
         // A leader that has lost its quorum, or whose disk stalls, still holds what it appended. On
         // a timeout, keep collecting in the background so that the reservation lasts as long.
-        let Ok(mut results) = timeout(self.deadline, &mut collect).await else {
-            tracing::debug!("commands were not committed within {:?}", self.deadline);
+        let Ok(mut results) = timeout(self.write_timeout, &mut collect).await else {
+            tracing::debug!(
+                "commands were not committed within {:?}",
+                self.write_timeout
+            );
             drop(tokio::runtime::Handle::current().spawn(collect));
             return vec![Err(SubmitError::Unknown); count];
         };
@@ -147,9 +150,9 @@ impl Core {
     }
 
     /// Returns whether this server adds timestamps to commands.
-    pub(super) fn stamps(&self) -> bool {
+    pub(super) fn timestamps_enabled(&self) -> bool {
         let status = Arc::clone(&self.status.borrow());
-        self.stamp_rule.get().is_some_and(|rule| rule(&status))
+        self.timestamp_rule.get().is_some_and(|rule| rule(&status))
     }
 
     /// Waits until `index` is applied locally.
@@ -170,7 +173,7 @@ impl Core {
     /// once.
     pub(super) async fn wait_for_leader(&self) {
         let mut status = self.status.subscribe();
-        let pause = Duration::from_millis(20 + rand::random::<u64>() % 80);
-        drop(timeout(pause, status.changed()).await);
+        let delay = Duration::from_millis(20 + rand::random::<u64>() % 80);
+        drop(timeout(delay, status.changed()).await);
     }
 }

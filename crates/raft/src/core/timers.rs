@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-use crate::Compaction;
+use crate::CompactionConfig;
 
 /// The leader's heartbeat interval, in ms.
-const HEARTBEAT: u64 = 100;
+const HEARTBEAT_MS: u64 = 100;
 /// The minimum election timeout, in ms. A follower starts an election after silence for the lease
 /// plus a random time between this and the lease: 600 to 800 ms in total. A vote may take that long
 /// too, since voters sync it first.
-const ELECTION_MIN: u64 = 200;
+const MIN_ELECTION_MS: u64 = 200;
 /// The maximum election timeout and the leader lease, in ms. For this long after a majority has
 /// acknowledged a heartbeat, the leader may serve reads alone, and no server in that majority votes
 /// for another.
-const LEASE: u64 = 400;
+const LEASE_MS: u64 = 400;
 /// The minimum number of entries purged from the log at a time.
-const PURGE_ENTRIES: u64 = 1_024;
+const PURGE_BATCH_ENTRIES: u64 = 1_024;
 
 /// A server's Raft timings.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct Timers {
     /// How long the leader may assume that it is still the leader.
     pub(crate) lease: Duration,
     /// The longest that a follower waits for the next heartbeat.
-    pub(crate) silence: Duration,
+    pub(crate) max_silence: Duration,
 }
 
 /// Scales `time` by `performance.raft_multiplier`: 1 to 5 leave it unchanged, 6 to 10 lengthen it.
@@ -39,32 +39,32 @@ impl Timers {
     pub(crate) fn new(multiplier: u8) -> Self {
         let milliseconds = |time| Duration::from_millis(scaled(time, multiplier));
         Self {
-            heartbeat: milliseconds(HEARTBEAT),
-            lease: milliseconds(LEASE),
-            silence: milliseconds(2 * LEASE),
+            heartbeat: milliseconds(HEARTBEAT_MS),
+            lease: milliseconds(LEASE_MS),
+            max_silence: milliseconds(2 * LEASE_MS),
         }
     }
 }
 
 /// Builds openraft's configuration.
-pub(crate) fn config(multiplier: u8, compaction: Compaction) -> Config {
+pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
     Config {
         cluster_name: "herald".to_owned(),
-        heartbeat_interval: scaled(HEARTBEAT, multiplier),
-        election_timeout_min: scaled(ELECTION_MIN, multiplier),
-        election_timeout_max: scaled(LEASE, multiplier),
+        heartbeat_interval: scaled(HEARTBEAT_MS, multiplier),
+        election_timeout_min: scaled(MIN_ELECTION_MS, multiplier),
+        election_timeout_max: scaled(LEASE_MS, multiplier),
         enable_pre_vote: Some(true),
         // A leader that hears from no majority for this long stays silent for as long, so that one
         // that can send but not receive does not prevent an election.
-        quorum_loss_probe_interval: Some(2 * scaled(LEASE, multiplier)),
+        quorum_loss_probe_interval: Some(2 * scaled(LEASE_MS, multiplier)),
         // A snapshot of a million instances takes seconds to send and to read.
         install_snapshot_timeout: 300_000,
         max_payload_entries: 1_024,
         max_append_entries: Some(4_096),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.entries),
-        max_in_snapshot_log_to_keep: compaction.kept,
-        purge_batch_size: compaction.entries.min(PURGE_ENTRIES),
-        replication_lag_threshold: 2 * compaction.entries,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_threshold),
+        max_in_snapshot_log_to_keep: compaction.trailing_logs,
+        purge_batch_size: compaction.snapshot_threshold.min(PURGE_BATCH_ENTRIES),
+        replication_lag_threshold: 2 * compaction.snapshot_threshold,
         // A restarted leader may not have stored everything that it had sent. Without an election,
         // it would reuse indexes that followers have already filled.
         enable_leader_restore: Some(false),
@@ -81,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_are_valid_and_grow_from_six_on() {
+    fn timers_are_valid_and_grow_above_multiplier_five() {
         for multiplier in 1..=10 {
-            let config = config(multiplier, Compaction::default())
+            let config = config(multiplier, CompactionConfig::default())
                 .validate()
                 .unwrap();
             let timers = Timers::new(multiplier);

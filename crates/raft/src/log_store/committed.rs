@@ -12,12 +12,12 @@ use std::path::Path;
 
 use crate::types::LogId;
 
-use super::record::{decode, encode, seal, unseal};
+use super::record::{add_checksum, decode, encode, verify_checksum};
 
 /// The name of the file, which is also the key of its checksum.
-const NAME: &str = "decided";
+const FILE_NAME: &str = "decided";
 /// Maximum size of the content.
-const OCTETS_MAX: usize = 256;
+const MAX_BYTES: usize = 256;
 
 /// The open commit index file.
 #[derive(Debug)]
@@ -32,11 +32,11 @@ impl CommitFile {
     pub(super) fn open(directory: &Path) -> io::Result<(Self, Option<LogId>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
-        let file = options.mode(0o600).open(directory.join(NAME))?;
-        let mut content = [0; OCTETS_MAX];
-        let octets = file.read_at(&mut content, 0)?;
-        let content = content.get(..octets).unwrap_or_default();
-        let body = unseal(NAME.as_bytes(), content).ok();
+        let file = options.mode(0o600).open(directory.join(FILE_NAME))?;
+        let mut content = [0; MAX_BYTES];
+        let bytes = file.read_at(&mut content, 0)?;
+        let content = content.get(..bytes).unwrap_or_default();
+        let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();
         let position = body.and_then(|body| decode(body).ok());
         Ok((Self(file), position))
     }
@@ -44,7 +44,7 @@ impl CommitFile {
     /// Records that the log is committed up to `position`. A failure is not fatal, since the log
     /// records the same shortly afterwards.
     pub(super) fn write(&self, position: &LogId) {
-        let content = seal(NAME.as_bytes(), encode(position));
+        let content = add_checksum(FILE_NAME.as_bytes(), encode(position));
         if let Err(error) = self.0.write_all_at(&content, 0) {
             tracing::debug!("cannot write the commit index: {error}");
         }
@@ -56,12 +56,16 @@ impl CommitFile {
 ///
 /// The log may be missing a tail that was committed but not yet durable here. All of the log is
 /// then committed if the same leader wrote both entries, since a leader's entries are contiguous.
-pub(super) fn confirmed(told: LogId, found: Option<LogId>, last: Option<LogId>) -> Option<LogId> {
+pub(super) fn verify_commit(
+    stored: LogId,
+    found: Option<LogId>,
+    last: Option<LogId>,
+) -> Option<LogId> {
     let last = last?;
-    if told.index <= last.index {
-        return found.filter(|found| *found == told);
+    if stored.index <= last.index {
+        return found.filter(|found| *found == stored);
     }
-    (told.leader_id == last.leader_id).then_some(last)
+    (stored.leader_id == last.leader_id).then_some(last)
 }
 
 #[cfg(test)]
@@ -69,12 +73,12 @@ mod tests {
     use openraft::testing::log_id;
 
     use super::*;
-    use crate::log_store::tests::Directory;
+    use crate::log_store::tests::TempDir;
     use crate::types::ServerId;
     use crate::types::Types;
 
-    fn made() -> Directory {
-        let directory = Directory::new();
+    fn create_directory() -> TempDir {
+        let directory = TempDir::new();
         std::fs::create_dir_all(&directory.0).unwrap();
         directory
     }
@@ -84,10 +88,10 @@ mod tests {
     }
 
     #[test]
-    fn it_says_what_was_written_last() {
-        let directory = made();
-        let (committed, told) = CommitFile::open(&directory.0).unwrap();
-        assert_eq!(told, None);
+    fn returns_the_last_written_commit_index() {
+        let directory = create_directory();
+        let (committed, stored) = CommitFile::open(&directory.0).unwrap();
+        assert_eq!(stored, None);
         committed.write(&at(1, 7));
         committed.write(&at(2, 9));
         drop(committed);
@@ -95,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_says_nothing() {
-        let directory = made();
+    fn corrupt_file_is_ignored() {
+        let directory = create_directory();
         let (committed, _) = CommitFile::open(&directory.0).unwrap();
         committed.write(&at(1, 7));
-        let path = directory.0.join(NAME);
+        let path = directory.0.join(FILE_NAME);
         let whole = std::fs::read(&path).unwrap();
         for cut in 0..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
@@ -112,16 +116,16 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_log_bears_out_is_committed() {
+    fn commit_index_must_be_confirmed_by_the_log() {
         // The entry is there.
-        let (told, last) = (at(2, 7), Some(at(2, 9)));
-        assert_eq!(confirmed(told, Some(at(2, 7)), last), Some(told));
+        let (stored, last) = (at(2, 7), Some(at(2, 9)));
+        assert_eq!(verify_commit(stored, Some(at(2, 7)), last), Some(stored));
         // A different entry is there, which was about to be overwritten.
-        assert_eq!(confirmed(told, Some(at(1, 7)), last), None);
-        assert_eq!(confirmed(told, None, last), None);
+        assert_eq!(verify_commit(stored, Some(at(1, 7)), last), None);
+        assert_eq!(verify_commit(stored, None, last), None);
         // The tail is missing.
-        assert_eq!(confirmed(at(2, 12), None, last), last);
-        assert_eq!(confirmed(at(3, 12), None, last), None);
-        assert_eq!(confirmed(told, None, None), None);
+        assert_eq!(verify_commit(at(2, 12), None, last), last);
+        assert_eq!(verify_commit(at(3, 12), None, last), None);
+        assert_eq!(verify_commit(stored, None, None), None);
     }
 }

@@ -17,45 +17,49 @@ use redb::{
 
 use crate::types::{Entry, LogId};
 
-use super::claim::{Claim, FILE};
-use super::committed::{CommitFile, confirmed};
-use super::condition::is_exhausted;
-use super::error::{OpenError, classify, damaged, guarded, io_error, named, refused};
-use super::facts::{Fact, Facts};
-use super::record::{FORMAT, decode, decode_entry, encode, encode_entry, seal, unseal};
-use super::view::{ENTRIES, View};
+use super::committed::{CommitFile, verify_commit};
+use super::dir_lock::{DirLock, LOG_FILE};
+use super::error::{
+    OpenError, catch_panic, classify, corrupt_error, io_error, open_io_error, with_path,
+};
+use super::metadata::{LogMetadata, MetadataUpdate};
+use super::record::{
+    FORMAT, add_checksum, decode, decode_entry, encode, encode_entry, verify_checksum,
+};
+use super::status::is_resource_exhausted;
+use super::view::{DiskView, ENTRIES};
 use super::window::Window;
 
-const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
+const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const FORMAT_KEY: &str = "format";
 
 /// Size of redb's page cache. Entries that followers still need are in [`Window`], and old ones are
 /// rarely read.
-const CACHE_OCTETS_MAX: usize = 16 << 20;
+const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// One change to the file. Changes must be applied in order.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum LogChange {
     /// Appends entries.
     Append(Vec<Entry>),
     /// Removes the entries from this index onwards.
     Truncate(u64),
     /// Updates a metadata value.
-    Fact(Fact),
+    Metadata(MetadataUpdate),
 }
 
 /// The open log file. After [`Disk::close`], every operation fails.
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) path: PathBuf,
-    open: RwLock<Option<Open>>,
+    open: RwLock<Option<OpenDatabase>>,
     /// Holds the commit index until a transaction records it. A power failure may lose it.
-    pub(super) committed: CommitFile,
+    pub(super) commit_file: CommitFile,
 }
 
 /// The database and the directory lock. Field order matters: the database must be dropped first.
 #[derive(Debug)]
-struct Open {
+struct OpenDatabase {
     /// `None` between attempts to reopen it.
     database: Option<Database>,
     _lock: File,
@@ -67,32 +71,36 @@ impl Disk {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub(super) fn open(claim: Claim, recent_max: usize) -> Result<(Self, Window), OpenError> {
-        let Claim { directory, lock } = claim;
+    pub(super) fn open(
+        dir_lock: DirLock,
+        max_recent_bytes: usize,
+    ) -> Result<(Self, Window), OpenError> {
+        let DirLock { directory, lock } = dir_lock;
         let directory = directory.as_path();
-        let path = directory.join(FILE);
-        let committed = CommitFile::open(directory);
-        let (committed, told) = committed.map_err(|source| refused(&path, source))?;
+        let path = directory.join(LOG_FILE);
+        let commit_file = CommitFile::open(directory);
+        let (commit_file, stored_commit) =
+            commit_file.map_err(|source| open_io_error(&path, source))?;
         let read = || {
             let database = open_file(directory, &path)?;
-            let window = scan(&database, &path, recent_max, told)?;
+            let window = scan(&database, &path, max_recent_bytes, stored_commit)?;
             Ok((database, window))
         };
         // redb may panic on a file that another program has modified.
         let opened = catch_unwind(AssertUnwindSafe(read));
         let (database, window) = opened.unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            Err(damaged(&path, text.unwrap_or("it cannot be read")))
+            let message = panic.downcast_ref::<String>().map(String::as_str);
+            let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+            Err(corrupt_error(&path, message.unwrap_or("it cannot be read")))
         })?;
-        let open = RwLock::new(Some(Open {
+        let open = RwLock::new(Some(OpenDatabase {
             database: Some(database),
             _lock: lock,
         }));
         let disk = Self {
             path,
             open,
-            committed,
+            commit_file,
         };
         Ok((disk, window))
     }
@@ -106,28 +114,30 @@ impl Disk {
     /// reopened, and no write succeeds before then.
     pub(super) fn write(
         &self,
-        changes: &[Change],
+        changes: &[LogChange],
         keep_from: u64,
-        remove_max: usize,
+        max_removals: usize,
     ) -> io::Result<bool> {
-        self.with(|database| guarded(|| write(database, changes, keep_from, remove_max)))
+        self.with(|database| {
+            catch_panic(|| write_transaction(database, changes, keep_from, max_removals))
+        })
     }
 
     /// Returns a read snapshot of the file.
     ///
     /// # Errors
     /// The file is closed or has failed.
-    pub(super) fn view(&self) -> io::Result<View> {
+    pub(super) fn view(&self) -> io::Result<DiskView> {
         let transaction = self.with(|database| database.begin_read().map_err(io_error))?;
         let path = self.path.clone();
-        Ok(View { transaction, path })
+        Ok(DiskView { transaction, path })
     }
 
     /// Runs `work` on the database, unless it is closed.
     fn with<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         let database = open.as_ref().and_then(|open| open.database.as_ref());
-        work(database.ok_or_else(closed)?).map_err(|error| named(&self.path, &error))
+        work(database.ok_or_else(closed_error)?).map_err(|error| with_path(&self.path, &error))
     }
 
     /// Reopens the file after a failed write. Everything that was durable is still there, and the
@@ -135,34 +145,34 @@ impl Disk {
     ///
     /// # Errors
     /// The file cannot be opened, or not yet. The kind is
-    /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`View`] of it exists, and that of a
+    /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`DiskView`] of it exists, and that of a
     /// full disk while there is no space for recovery.
     pub(super) fn reopen(&self) -> io::Result<()> {
-        let failed = self.exchange(None)?;
+        let failed = self.replace_database(None)?;
         // Repair outside the lock, so that readers of older entries do not wait.
-        let reopened = guarded(|| {
+        let reopened = catch_panic(|| {
             drop(failed);
             // After a failed sync, the page cache may hold data that is not on the disk.
             let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
             posix_fadvise(File::open(&self.path)?, 0, 0, advice).map_err(io::Error::from)?;
-            Ok(settings().open(&self.path))
+            Ok(database_builder().open(&self.path))
         });
         match reopened? {
-            Ok(database) => self.exchange(Some(database)).map(drop),
+            Ok(database) => self.replace_database(Some(database)).map(drop),
             Err(redb::DatabaseError::DatabaseAlreadyOpen) => {
-                Err(named(&self.path, &io::ErrorKind::ResourceBusy.into()))
+                Err(with_path(&self.path, &io::ErrorKind::ResourceBusy.into()))
             }
             Err(error) => match io_error(error) {
                 // Adding the path would lose the OS error code, which tells the caller to retry.
-                error if is_exhausted(&error) => Err(error),
-                error => Err(named(&self.path, &error)),
+                error if is_resource_exhausted(&error) => Err(error),
+                error => Err(with_path(&self.path, &error)),
             },
         }
     }
 
-    fn exchange(&self, database: Option<Database>) -> io::Result<Option<Database>> {
+    fn replace_database(&self, database: Option<Database>) -> io::Result<Option<Database>> {
         let open = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
-        let open = open.as_mut().ok_or_else(closed)?;
+        let open = open.as_mut().ok_or_else(closed_error)?;
         Ok(std::mem::replace(&mut open.database, database))
     }
 
@@ -173,21 +183,21 @@ impl Disk {
     }
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::other("the log is closed")
 }
 
-fn settings() -> Builder {
+fn database_builder() -> Builder {
     let mut builder = Builder::new();
-    builder.set_cache_size(CACHE_OCTETS_MAX);
+    builder.set_cache_size(MAX_CACHE_BYTES);
     builder
 }
 
 /// Opens the database and verifies all its pages. A new one is created under a temporary name and
 /// renamed once complete.
 fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
-    let io = |source| refused(path, source);
-    let mut builder = settings();
+    let io = |source| open_io_error(path, source);
+    let mut builder = database_builder();
     if path.try_exists().map_err(io)? {
         builder.set_check_integrity_on_open(true);
         return builder.open(path).map_err(|error| classify(path, error));
@@ -202,7 +212,7 @@ fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
     options.open(&unfinished).map_err(io)?;
     let database = builder.create(&unfinished);
     let database = database.map_err(|error| classify(path, error))?;
-    found(&database).map_err(io_error).map_err(io)?;
+    initialize(&database).map_err(io_error).map_err(io)?;
     fs::rename(&unfinished, path).map_err(io)?;
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(io)?;
@@ -210,12 +220,12 @@ fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
 }
 
 /// Creates the tables and records the format of a new file.
-fn found(database: &Database) -> Result<(), redb::Error> {
+fn initialize(database: &Database) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     transaction.open_table(ENTRIES)?;
-    let format = seal(FORMAT_KEY.as_bytes(), encode(&FORMAT));
+    let format = add_checksum(FORMAT_KEY.as_bytes(), encode(&FORMAT));
     transaction
-        .open_table(FACTS)?
+        .open_table(METADATA)?
         .insert(FORMAT_KEY, &*format)?;
     Ok(transaction.commit()?)
 }
@@ -224,14 +234,14 @@ fn found(database: &Database) -> Result<(), redb::Error> {
 fn scan(
     database: &Database,
     path: &Path,
-    recent_max: usize,
+    max_recent_bytes: usize,
     committed: Option<LogId>,
 ) -> Result<Window, OpenError> {
     let transaction = database
         .begin_read()
         .map_err(|error| classify(path, error))?;
-    let facts = scan_facts(&transaction, path)?;
-    let mut window = Window::new(facts, Some(recent_max));
+    let metadata = scan_metadata(&transaction, path)?;
+    let mut window = Window::new(metadata, Some(max_recent_bytes));
     let entries = transaction.open_table(ENTRIES);
     let entries = entries.map_err(|error| classify(path, error))?;
     let rows = entries.range(window.first..);
@@ -240,52 +250,52 @@ fn scan(
         let (index, value) = row.map_err(|error| classify(path, error))?;
         let index = index.value();
         let entry = decode_entry(index, value.value())
-            .map_err(|error| damaged(path, &format!("entry {index}: {error}")))?;
+            .map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
         if committed.is_some_and(|committed| committed.index == index) {
             found = Some(entry.log_id);
         }
         let appended = window.append(entry);
-        appended.map_err(|error| damaged(path, &format!("entry {index}: {error}")))?;
+        appended.map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
         // Everything read from disk is durable, so the window may evict it to stay within its
         // limit.
         window.set_durable(u64::MAX);
     }
-    let confirmed = committed.and_then(|committed| confirmed(committed, found, window.last));
-    window.facts.committed = window.facts.committed.max(confirmed);
+    let confirmed = committed.and_then(|committed| verify_commit(committed, found, window.last));
+    window.metadata.committed = window.metadata.committed.max(confirmed);
     Ok(window)
 }
 
-fn scan_facts(transaction: &ReadTransaction, path: &Path) -> Result<Facts, OpenError> {
-    let table = transaction.open_table(FACTS);
+fn scan_metadata(transaction: &ReadTransaction, path: &Path) -> Result<LogMetadata, OpenError> {
+    let table = transaction.open_table(METADATA);
     let table = table.map_err(|error| classify(path, error))?;
-    let mut facts = Facts::default();
+    let mut metadata = LogMetadata::default();
     let mut format = None;
     let rows = table.iter().map_err(|error| classify(path, error))?;
     for row in rows {
         let (name, value) = row.map_err(|error| classify(path, error))?;
         let name = name.value();
-        let bad = |error| damaged(path, &format!("{name}: {error}"));
-        let body = unseal(name.as_bytes(), value.value()).map_err(bad)?;
+        let corrupt_value = |error| corrupt_error(path, &format!("{name}: {error}"));
+        let body = verify_checksum(name.as_bytes(), value.value()).map_err(corrupt_value)?;
         if name == FORMAT_KEY {
-            format = Some(decode(body).map_err(bad)?);
+            format = Some(decode(body).map_err(corrupt_value)?);
         } else {
-            facts.read(name, body).map_err(bad)?;
+            metadata.read(name, body).map_err(corrupt_value)?;
         }
     }
     let path = path.to_owned();
     match format {
-        Some(FORMAT) => Ok(facts),
-        Some(found) if found > FORMAT => Err(OpenError::Newer { path, found }),
-        Some(found) => Err(damaged(&path, &format!("its format is {found}"))),
-        None => Err(damaged(&path, "it has no format version")),
+        Some(FORMAT) => Ok(metadata),
+        Some(found) if found > FORMAT => Err(OpenError::NewerFormat { path, found }),
+        Some(found) => Err(corrupt_error(&path, &format!("its format is {found}"))),
+        None => Err(corrupt_error(&path, "it has no format version")),
     }
 }
 
-fn write(
+fn write_transaction(
     database: &Database,
-    changes: &[Change],
+    changes: &[LogChange],
     keep_from: u64,
-    remove_max: usize,
+    max_removals: usize,
 ) -> Result<bool, redb::Error> {
     // Immediate durability is the default: one fsync, at the commit.
     let transaction = database.begin_write()?;
@@ -293,30 +303,30 @@ fn write(
         let mut entries = transaction.open_table(ENTRIES)?;
         for change in changes {
             match change {
-                Change::Append(appended) => {
+                LogChange::Append(appended) => {
                     for entry in appended {
                         let value = encode_entry(entry).map_err(io::Error::other)?;
                         entries.insert(entry.log_id.index, value.as_slice())?;
                     }
                 }
-                Change::Truncate(from) => {
+                LogChange::Truncate(from) => {
                     entries.retain_in(*from.., |_, _| false)?;
                 }
-                Change::Fact(_) => {}
+                LogChange::Metadata(_) => {}
             }
         }
-        remove(&mut entries, keep_from, remove_max)?
+        remove_purged(&mut entries, keep_from, max_removals)?
     };
-    let mut facts = changes.iter().filter_map(|change| match change {
-        Change::Fact(fact) => Some(fact),
-        Change::Append(_) | Change::Truncate(_) => None,
+    let mut metadata = changes.iter().filter_map(|change| match change {
+        LogChange::Metadata(update) => Some(update),
+        LogChange::Append(_) | LogChange::Truncate(_) => None,
     });
     // Most transactions contain only entries, and each opened table adds to the cost of the commit.
-    if let Some(first) = facts.next() {
-        let mut table = transaction.open_table(FACTS)?;
-        for fact in std::iter::once(first).chain(facts) {
-            let (name, body) = fact.encode();
-            let value = seal(name.as_bytes(), body);
+    if let Some(first) = metadata.next() {
+        let mut table = transaction.open_table(METADATA)?;
+        for update in std::iter::once(first).chain(metadata) {
+            let (name, body) = update.encode();
+            let value = add_checksum(name.as_bytes(), body);
             table.insert(name, value.as_slice())?;
         }
     }
@@ -326,10 +336,10 @@ fn write(
 
 /// Removes a limited number of the entries before `keep_from`, so that a large purge does not delay
 /// queued writes. Returns whether more remain.
-fn remove(
+fn remove_purged(
     entries: &mut Table<'_, u64, &[u8]>,
     keep_from: u64,
-    remove_max: usize,
+    max_removals: usize,
 ) -> Result<bool, redb::Error> {
     let first = entries.first()?;
     let first = first.map(|(index, _)| index.value());
@@ -338,7 +348,7 @@ fn remove(
     }
     let beyond = entries.range(..keep_from)?;
     let beyond = beyond.map(|row| row.map(|(index, _)| index.value()));
-    let boundary = { beyond }.nth(remove_max).transpose()?;
+    let boundary = { beyond }.nth(max_removals).transpose()?;
     entries.retain_in(..boundary.unwrap_or(keep_from), |_, _| false)?;
     Ok(boundary.is_some())
 }

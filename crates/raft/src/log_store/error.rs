@@ -25,7 +25,7 @@ pub enum OpenError {
     },
     /// A newer build wrote the log.
     #[error("the log {path} has format {found}, this build knows {FORMAT}: start a newer build")]
-    Newer {
+    NewerFormat {
         /// The file.
         path: PathBuf,
         /// Its format.
@@ -36,7 +36,7 @@ pub enum OpenError {
         "the log {path} is damaged: {reason}; {}",
         remedy(path.parent().unwrap_or(path))
     )]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// What is wrong.
@@ -56,8 +56,8 @@ pub(crate) fn remedy(directory: &Path) -> String {
     )
 }
 
-pub(super) fn damaged(path: &Path, reason: &str) -> OpenError {
-    OpenError::Damaged {
+pub(super) fn corrupt_error(path: &Path, reason: &str) -> OpenError {
+    OpenError::Corrupt {
         path: path.to_owned(),
         reason: reason.to_owned(),
     }
@@ -74,7 +74,7 @@ pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> OpenError 
         {
             OpenError::Io { path, source }
         }
-        other => damaged(&path, &other.to_string()),
+        other => corrupt_error(&path, &other.to_string()),
     }
 }
 
@@ -86,19 +86,19 @@ pub(super) fn io_error(error: impl Into<redb::Error>) -> io::Error {
 }
 
 /// Wraps an OS error on the log at `path`.
-pub(super) fn refused(path: &Path, source: io::Error) -> OpenError {
+pub(super) fn open_io_error(path: &Path, source: io::Error) -> OpenError {
     let path = path.to_owned();
     OpenError::Io { path, source }
 }
 
 /// Runs `work`, turning a panic in redb into an error.
-pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
     let done = catch_unwind(AssertUnwindSafe(work));
     let done = done.map_err(|_| io::Error::other("the database panicked"))?;
     done.map_err(io_error)
 }
 
 /// Adds the log's path to an error.
-pub(super) fn named(path: &Path, error: &io::Error) -> io::Error {
+pub(super) fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("log {}: {error}", path.display()))
 }

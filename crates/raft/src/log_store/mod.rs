@@ -8,13 +8,13 @@
 //! **Invariant**: everything acknowledged survives a power failure.
 //! **Invariant**: a read returns what was written, or an error.
 
-mod claim;
 mod committed;
-mod condition;
+mod dir_lock;
 mod disk;
 mod error;
-mod facts;
+mod metadata;
 mod record;
+mod status;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -40,28 +40,28 @@ use tokio::time::timeout;
 
 use herald_base::task::Tasks;
 
-use self::disk::{Change, Disk};
-use self::facts::{Fact, Facts};
+use self::disk::{Disk, LogChange};
+use self::metadata::{LogMetadata, MetadataUpdate};
 use self::window::Window;
 use self::writer::{Shared, Waiter};
-use super::types::{Entry, LogId, Newest, ServerId, Types, Vote};
+use super::types::{Entry, LogId, LogPosition, ServerId, Types, Vote};
 
-pub(super) use self::claim::Claim;
-pub(super) use self::condition::{Condition, is_full, room};
+pub(super) use self::dir_lock::DirLock;
 pub use self::error::OpenError;
 pub(super) use self::error::remedy;
+pub(super) use self::status::{LogStatus, free_space, is_disk_full};
 
 /// Maximum bytes of recent entries cached in memory, for followers that are close behind.
-const RECENT_OCTETS_MAX: usize = 16 << 20;
+const MAX_RECENT_BYTES: usize = 16 << 20;
 /// Maximum bytes of the log in one read, and so in one message to another server.
-const READ_OCTETS_MAX: usize = 1 << 20;
+const MAX_READ_BYTES: usize = 1 << 20;
 
 /// After a failed read, how long to wait for the writer to report the cause.
-const TOLD: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server's Raft log. Clones share it, and the file is closed after the last one is dropped.
 #[derive(Clone, derive_more::Debug)]
-#[debug("LogStore {{ last: {:?}, .. }}", self.last())]
+#[debug("LogStore {{ last: {:?}, .. }}", self.last_log_id())]
 pub struct LogStore {
     handle: Arc<Handle>,
 }
@@ -73,7 +73,7 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.shared.abandon();
+        self.shared.request_close();
     }
 }
 
@@ -84,7 +84,7 @@ impl LogStore {
     /// # Errors
     /// [`OpenError`].
     pub fn open(directory: Option<&Path>, tasks: &Tasks) -> Result<Self, OpenError> {
-        Self::open_claimed(directory.map(Claim::take).transpose()?, tasks)
+        Self::open_locked(directory.map(DirLock::acquire).transpose()?, tasks)
     }
 
     /// Opens the log in a directory that is already locked, so that other files in it can be read
@@ -92,15 +92,19 @@ impl LogStore {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub(super) fn open_claimed(claim: Option<Claim>, tasks: &Tasks) -> Result<Self, OpenError> {
-        Self::open_in(claim, RECENT_OCTETS_MAX, tasks)
+    pub(super) fn open_locked(dir_lock: Option<DirLock>, tasks: &Tasks) -> Result<Self, OpenError> {
+        Self::open_with_cache_size(dir_lock, MAX_RECENT_BYTES, tasks)
     }
 
-    fn open_in(claim: Option<Claim>, recent_max: usize, tasks: &Tasks) -> Result<Self, OpenError> {
-        let (disk, window) = match claim {
-            None => (None, Window::new(Facts::default(), None)),
-            Some(claim) => {
-                let (disk, window) = Disk::open(claim, recent_max)?;
+    fn open_with_cache_size(
+        dir_lock: Option<DirLock>,
+        max_recent_bytes: usize,
+        tasks: &Tasks,
+    ) -> Result<Self, OpenError> {
+        let (disk, window) = match dir_lock {
+            None => (None, Window::new(LogMetadata::default(), None)),
+            Some(dir_lock) => {
+                let (disk, window) = Disk::open(dir_lock, max_recent_bytes)?;
                 (Some(disk), window)
             }
         };
@@ -108,14 +112,14 @@ impl LogStore {
         let shared = Arc::new(Shared::new(window, disk));
         if on_disk {
             let writer = Arc::clone(&shared);
-            let spawned = tasks.spawn_thread("herald-log", move || writer.write());
+            let spawned = tasks.spawn_thread("herald-log", move || writer.run_writer());
             spawned.map_err(OpenError::Thread)?;
             let (stopping, stopped) = (tasks.stopping(), Arc::clone(&shared));
             tasks.spawn_draining(async move {
-                let mut condition = stopped.condition();
+                let mut status = stopped.subscribe_status();
                 tokio::select! {
-                    () = stopping.cancelled() => stopped.stop(),
-                    _ = condition.wait_for(Condition::is_over) => {}
+                    () = stopping.cancelled() => stopped.begin_shutdown(),
+                    _ = status.wait_for(LogStatus::is_terminal) => {}
                 }
             });
         }
@@ -125,8 +129,8 @@ impl LogStore {
 
     /// Subscribes to the log's status. The first failed write closes the log and stops Raft, unless
     /// the disk is merely full. Once the status shows that, the log may be reopened.
-    pub(super) fn condition(&self) -> watch::Receiver<Condition> {
-        self.shared().condition()
+    pub(super) fn subscribe_status(&self) -> watch::Receiver<LogStatus> {
+        self.shared().subscribe_status()
     }
 
     /// Returns whether the log has ever had an entry, even a purged one. A vote alone does not
@@ -134,62 +138,66 @@ impl LogStore {
     /// data that a cluster could lose, so it is safe to treat as free. The vote handler
     /// (`network::server`) keeps it from helping to bootstrap two clusters at once.
     pub(super) fn is_initialized(&self) -> bool {
-        self.last().is_some()
+        self.last_log_id().is_some()
     }
 
     /// Returns whether this server may have promised anything to a leader: it has voted, or has a
     /// log.
-    pub(super) fn has_promised(&self) -> bool {
-        let (vote, last) = self.shared().look(|log| (log.facts.vote, log.last));
+    pub(super) fn has_vote_or_entries(&self) -> bool {
+        let (vote, last) = self
+            .shared()
+            .with_window(|log| (log.metadata.vote, log.last));
         vote.is_some() || last.is_some()
     }
 
     /// Closes the log. Queued changes are written first.
-    pub(super) fn end(&self) {
-        self.shared().abandon();
+    pub(super) fn close(&self) {
+        self.shared().request_close();
     }
 
     /// Returns the current term and the index of the last entry.
-    pub(super) fn newest(&self) -> Newest {
-        self.shared().look(|log| {
-            let (vote, last) = (log.facts.vote, log.last);
+    pub(super) fn position(&self) -> LogPosition {
+        self.shared().with_window(|log| {
+            let (vote, last) = (log.metadata.vote, log.last);
             let term = vote.map_or(0, |vote| vote.leader_id.term);
             let index = last.map_or(0, |last| last.index);
-            Newest { term, index }
+            LogPosition { term, index }
         })
     }
 
     /// Returns the leader, according to this server's vote.
     pub(super) fn leader(&self) -> Option<ServerId> {
-        let vote = self.shared().look(|log| log.facts.vote);
+        let vote = self.shared().with_window(|log| log.metadata.vote);
         vote.filter(|vote| vote.committed)
             .map(|vote| vote.leader_id.node_id)
     }
 
     /// Returns the id of this server's cluster.
-    pub(super) fn cluster(&self) -> Option<u128> {
-        self.shared().look(|log| log.facts.cluster)
+    pub(super) fn cluster_id(&self) -> Option<u128> {
+        self.shared().with_window(|log| log.metadata.cluster)
     }
 
     /// Persists the cluster id, returning once it is durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.
-    pub(super) async fn set_cluster(&self, cluster: u128) -> io::Result<()> {
-        self.shared().set(Fact::Cluster(cluster)).await
+    pub(super) async fn set_cluster_id(&self, cluster: u128) -> io::Result<()> {
+        self.shared()
+            .set_metadata(MetadataUpdate::Cluster(cluster))
+            .await
     }
 
     /// Returns whether `directory` contains a log.
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub(super) fn is_in(directory: &Path) -> io::Result<bool> {
-        directory.join(claim::FILE).try_exists()
+    pub(super) fn exists_in(directory: &Path) -> io::Result<bool> {
+        directory.join(dir_lock::LOG_FILE).try_exists()
     }
 
     /// Returns the id of the last entry.
-    pub(super) fn last(&self) -> Option<LogId> {
-        self.shared().look(|log| log.last)
+    pub(super) fn last_log_id(&self) -> Option<LogId> {
+        self.shared().with_window(|log| log.last)
     }
 
     /// Appends an entry, returning once it is durable.
@@ -197,15 +205,15 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     pub(super) async fn append_durably(&self, entry: Entry) -> io::Result<()> {
-        let (caller, told) = oneshot::channel();
-        let waiter = Waiter::Durable(caller);
+        let (sender, done) = oneshot::channel();
+        let waiter = Waiter::Durable(sender);
         self.shared().append(vec![entry], waiter).await?;
-        told.await.map_err(io::Error::other)?
+        done.await.map_err(io::Error::other)?
     }
 
     /// Returns the server that owns this log.
     pub(super) fn owner(&self) -> Option<ServerId> {
-        self.shared().look(|log| log.facts.owner)
+        self.shared().with_window(|log| log.metadata.owner)
     }
 
     /// Persists the log's owner, returning once it is durable.
@@ -213,7 +221,9 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     pub(super) async fn set_owner(&self, owner: ServerId) -> io::Result<()> {
-        self.shared().set(Fact::Owner(owner)).await
+        self.shared()
+            .set_metadata(MetadataUpdate::Owner(owner))
+            .await
     }
 
     fn shared(&self) -> &Shared {
@@ -222,32 +232,32 @@ impl LogStore {
 
     /// Returns the available entries in `range`, from its start up to the size limit. A read that
     /// fails because the disk is full is retried once there is space.
-    async fn entries(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
-        let mut condition = self.condition();
+    async fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let mut status = self.subscribe_status();
         loop {
-            let error = match self.read(range.clone(), octets_max).await {
+            let error = match self.read(range.clone(), max_bytes).await {
                 Ok(entries) => return Ok(entries),
                 Err(error) => error,
             };
             // The read may have failed before the writer reported the cause.
-            let told = condition.wait_for(|now| *now != Condition::Open);
-            match timeout(TOLD, told).await {
-                Ok(Ok(now)) if *now == Condition::Full => {}
+            let done = status.wait_for(|now| *now != LogStatus::Open);
+            match timeout(STATUS_TIMEOUT, done).await {
+                Ok(Ok(now)) if *now == LogStatus::DiskFull => {}
                 _ => return Err(error),
             }
-            let over = condition.wait_for(|now| *now != Condition::Full).await;
-            over.map_err(io::Error::other)?;
+            let recovered = status.wait_for(|now| *now != LogStatus::DiskFull).await;
+            recovered.map_err(io::Error::other)?;
         }
     }
 
     /// Makes one attempt to read the entries of `range`.
-    async fn read(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
-        let (recent, old) = self.shared().find(&range, octets_max)?;
+    async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let (recent, old) = self.shared().find(&range, max_bytes)?;
         let Some((view, range)) = old else {
             return Ok(recent);
         };
         // Disk reads can be slow, and must not block the runtime.
-        let read = tokio::task::spawn_blocking(move || view.entries(range, octets_max));
+        let read = tokio::task::spawn_blocking(move || view.entries(range, max_bytes));
         let mut entries = read.await.map_err(io::Error::other)??;
         entries.extend(recent);
         Ok(entries)
@@ -255,18 +265,20 @@ impl LogStore {
 
     /// Streams the entries in `range` in chunks. After each read, the callback checks that the
     /// chunk is still valid.
-    fn portions<'a, E: From<io::Error> + Send + 'a>(
+    fn stream_chunks<'a, E: From<io::Error> + Send + 'a>(
         &'a self,
         range: Range<u64>,
-        holds: impl Fn(&Self) -> Result<(), E> + Send + 'a,
+        validate: impl Fn(&Self) -> Result<(), E> + Send + 'a,
     ) -> impl Stream<Item = Result<Entry, E>> + Send + 'a {
-        let portions = stream::try_unfold((range, holds), move |(range, holds)| async move {
-            let entries = self.entries(range.clone(), READ_OCTETS_MAX).await?;
-            holds(self)?;
-            let left = entries.last().map(|last| last.log_id.index + 1..range.end);
-            Ok::<_, E>(left.map(|left| (stream::iter(entries).map(Ok), (left, holds))))
+        let chunks = stream::try_unfold((range, validate), move |(range, validate)| async move {
+            let entries = self.entries(range.clone(), MAX_READ_BYTES).await?;
+            validate(self)?;
+            let remaining = entries.last().map(|last| last.log_id.index + 1..range.end);
+            Ok::<_, E>(
+                remaining.map(|remaining| (stream::iter(entries).map(Ok), (remaining, validate))),
+            )
         });
-        Box::pin(portions.try_flatten())
+        Box::pin(chunks.try_flatten())
     }
 }
 
@@ -279,7 +291,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.entries(start..end, READ_OCTETS_MAX).await
+        self.entries(start..end, MAX_READ_BYTES).await
     }
 
     async fn entries_stream<R>(
@@ -289,7 +301,7 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.portions(half_open(&range), |_| Ok(()))
+        self.stream_chunks(half_open(&range), |_| Ok(()))
     }
 
     async fn leader_bounded_stream<R>(
@@ -302,8 +314,8 @@ impl RaftLogReader<Types> for LogStore {
     {
         // Check after each chunk: the vote changes before any of the old leader's entries are
         // truncated.
-        self.portions(half_open(&range), move |log: &Self| {
-            match log.shared().look(|log| log.facts.vote) {
+        self.stream_chunks(half_open(&range), move |log: &Self| {
+            match log.shared().with_window(|log| log.metadata.vote) {
                 Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
                 vote => {
                     let changed = LeaderChanged::new(leader, vote);
@@ -314,7 +326,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.shared().look(|log| log.facts.vote))
+        Ok(self.shared().with_window(|log| log.metadata.vote))
     }
 }
 
@@ -322,8 +334,8 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        Ok(self.shared().look(|log| LogState {
-            last_purged_log_id: log.facts.purged,
+        Ok(self.shared().with_window(|log| LogState {
+            last_purged_log_id: log.metadata.purged,
             last_log_id: log.last,
         }))
     }
@@ -333,7 +345,9 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.shared().set(Fact::Vote(*vote)).await
+        self.shared()
+            .set_metadata(MetadataUpdate::Vote(*vote))
+            .await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -341,7 +355,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.shared().look(Window::committed))
+        Ok(self.shared().with_window(Window::committed))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -356,15 +370,15 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
         // No need to wait: changes are written in order, so later acknowledgements cover this one.
-        self.shared().change(Waiter::Nobody, |log| {
-            Some(Change::Truncate(log.truncate(position)))
+        self.shared().modify(Waiter::Nobody, |log| {
+            Some(LogChange::Truncate(log.truncate(position)))
         })
     }
 
     async fn purge(&mut self, position: LogId) -> io::Result<()> {
-        self.shared().change(Waiter::Nobody, |log| {
+        self.shared().modify(Waiter::Nobody, |log| {
             let purged = log.purge(position);
-            purged.then_some(Change::Fact(Fact::Purged(position)))
+            purged.then_some(LogChange::Metadata(MetadataUpdate::Purged(position)))
         })
     }
 }
@@ -388,7 +402,7 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
 #[cfg(fuzzing)]
 pub fn reencode_entry(body: &[u8]) -> Option<Vec<u8>> {
     let key = 1_u64.to_be_bytes();
-    let entry = record::decode_entry(1, &record::seal(&key, body.to_vec())).ok()?;
+    let entry = record::decode_entry(1, &record::add_checksum(&key, body.to_vec())).ok()?;
     let sealed = record::encode_entry(&entry).expect("a decoded entry fits the format");
-    Some(record::unseal(&key, &sealed).ok()?.to_vec())
+    Some(record::verify_checksum(&key, &sealed).ok()?.to_vec())
 }

@@ -29,8 +29,8 @@ pub(super) const FORMAT: u16 = 1;
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
-const SERVERS: u8 = 2;
-const CHECKSUM_OCTETS: usize = 4;
+const MEMBERSHIP: u8 = 2;
+const CHECKSUM_BYTES: usize = 4;
 
 /// Failure to encode or decode a value of the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,10 +45,10 @@ pub(super) enum RecordError {
     },
     /// The value is truncated.
     #[error("it ends after {0} octets")]
-    Short(usize),
+    Truncated(usize),
     /// The value has trailing bytes.
     #[error("{0} octets follow its end")]
-    Long(usize),
+    TrailingBytes(usize),
     /// A newer build wrote the value.
     #[error("format is {0}, this build knows {FORMAT}")]
     Format(u16),
@@ -62,7 +62,7 @@ pub(super) enum RecordError {
     },
     /// The membership is invalid.
     #[error("servers: {0}")]
-    Servers(String),
+    Membership(String),
     /// There are too many servers, or a name is too long, for the format.
     #[error("{field} is {length} long, at most 65535 can be written")]
     TooLong {
@@ -74,7 +74,7 @@ pub(super) enum RecordError {
 }
 
 /// Returns the approximate size of an entry in memory and on disk, for enforcing limits.
-pub(super) fn weight(entry: &Entry) -> usize {
+pub(super) fn approximate_size(entry: &Entry) -> usize {
     let body = match &entry.payload {
         EntryPayload::Blank => 0,
         EntryPayload::Normal(proposal) => proposal.0.len(),
@@ -88,29 +88,29 @@ pub(super) fn weight(entry: &Entry) -> usize {
 /// # Errors
 /// [`RecordError::TooLong`].
 pub(super) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, RecordError> {
-    let mut octets = Vec::with_capacity(weight(entry));
-    octets.extend(FORMAT.to_be_bytes());
-    entry.log_id.leader_id.put(&mut octets);
+    let mut bytes = Vec::with_capacity(approximate_size(entry));
+    bytes.extend(FORMAT.to_be_bytes());
+    entry.log_id.leader_id.put(&mut bytes);
     match &entry.payload {
-        EntryPayload::Blank => octets.push(BLANK),
+        EntryPayload::Blank => bytes.push(BLANK),
         EntryPayload::Normal(proposal) => {
-            octets.push(COMMAND);
-            octets.extend_from_slice(&proposal.0);
+            bytes.push(COMMAND);
+            bytes.extend_from_slice(&proposal.0);
         }
         EntryPayload::Membership(servers) => {
-            octets.push(SERVERS);
-            encode_servers(servers, &mut octets)?;
+            bytes.push(MEMBERSHIP);
+            encode_membership(servers, &mut bytes)?;
         }
     }
-    Ok(seal(&entry.log_id.index.to_be_bytes(), octets))
+    Ok(add_checksum(&entry.log_id.index.to_be_bytes(), bytes))
 }
 
 /// Decodes the entry stored at `index`.
 ///
 /// # Errors
 /// [`RecordError`]: the bytes are corrupt or belong to another index.
-pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<Entry, RecordError> {
-    let mut body = Fields::new(unseal(&index.to_be_bytes(), octets)?);
+pub(super) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, RecordError> {
+    let mut body = FieldReader::new(verify_checksum(&index.to_be_bytes(), bytes)?);
     match body.field::<u16>()? {
         FORMAT => {}
         found => return Err(RecordError::Format(found)),
@@ -119,36 +119,36 @@ pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<Entry, RecordErr
     let payload = match body.field::<u8>()? {
         BLANK => EntryPayload::Blank,
         COMMAND => EntryPayload::Normal(Proposal(body.field()?)),
-        SERVERS => EntryPayload::Membership(decode_servers(&mut body)?),
-        kind => return Err(field("kind", &kind)),
+        MEMBERSHIP => EntryPayload::Membership(decode_membership(&mut body)?),
+        kind => return Err(invalid_field("kind", &kind)),
     };
-    body.end()?;
+    body.expect_end()?;
     let log_id = LogId::new(leader_id, index);
     Ok(Entry { log_id, payload })
 }
 
 /// Encodes one value.
 pub(super) fn encode(value: &impl Field) -> Vec<u8> {
-    let mut octets = Vec::with_capacity(32);
-    value.put(&mut octets);
-    octets
+    let mut bytes = Vec::with_capacity(32);
+    value.put(&mut bytes);
+    bytes
 }
 
 /// Decodes a value written by [`encode`].
 ///
 /// # Errors
 /// [`RecordError`].
-pub(super) fn decode<T: Field>(octets: &[u8]) -> Result<T, RecordError> {
-    let mut body = Fields::new(octets);
+pub(super) fn decode<T: Field>(bytes: &[u8]) -> Result<T, RecordError> {
+    let mut body = FieldReader::new(bytes);
     let value = body.field()?;
-    body.end().map(|()| value)
+    body.expect_end().map(|()| value)
 }
 
 /// A value with a fixed encoding in the log file.
 pub(super) trait Field: Sized {
-    fn put(&self, octets: &mut Vec<u8>);
+    fn put(&self, bytes: &mut Vec<u8>);
 
-    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError>;
+    fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError>;
 }
 
 macro_rules! big_endian {
@@ -158,7 +158,7 @@ macro_rules! big_endian {
                 octets.extend(self.to_be_bytes());
             }
 
-            fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+            fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError> {
                 body.array().map(Self::from_be_bytes)
             }
         }
@@ -175,7 +175,7 @@ macro_rules! in_order {
                 $(Field::put(&self.$field, octets);)*
             }
 
-            fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+            fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError> {
                 Ok(Self { $($field: body.field()?),* })
             }
         }
@@ -189,44 +189,44 @@ in_order!(Vote: leader_id, committed);
 
 /// The only boolean in the format is a vote's `committed` flag.
 impl Field for bool {
-    fn put(&self, octets: &mut Vec<u8>) {
-        octets.push(u8::from(*self));
+    fn put(&self, bytes: &mut Vec<u8>) {
+        bytes.push(u8::from(*self));
     }
 
-    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+    fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError> {
         match body.field::<u8>()? {
             0 => Ok(false),
             1 => Ok(true),
-            other => Err(field("committed", &other)),
+            other => Err(invalid_field("committed", &other)),
         }
     }
 }
 
 /// Takes all the remaining bytes of the value.
 impl Field for Bytes {
-    fn put(&self, octets: &mut Vec<u8>) {
-        octets.extend_from_slice(self);
+    fn put(&self, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(self);
     }
 
-    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+    fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError> {
         Ok(Self::copy_from_slice(std::mem::take(&mut body.rest)))
     }
 }
 
 /// Appends the checksum to `body`, for storage under `key`.
-pub(super) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
+pub(super) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &body);
     body.extend(checksum.to_be_bytes());
     body
 }
 
-/// Verifies and strips the checksum added by [`seal`].
+/// Verifies and strips the checksum added by [`add_checksum`].
 ///
 /// # Errors
-/// [`RecordError::Short`] and [`RecordError::Checksum`].
-pub(super) fn unseal<'a>(key: &[u8], octets: &'a [u8]) -> Result<&'a [u8], RecordError> {
-    let short = RecordError::Short(octets.len());
-    let Some((body, found)) = octets.split_last_chunk::<CHECKSUM_OCTETS>() else {
+/// [`RecordError::Truncated`] and [`RecordError::Checksum`].
+pub(super) fn verify_checksum<'a>(key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], RecordError> {
+    let short = RecordError::Truncated(bytes.len());
+    let Some((body, found)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else {
         return Err(short);
     };
     let (found, computed) = (u32::from_be_bytes(*found), checksum(key, body));
@@ -241,27 +241,27 @@ fn checksum(key: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), body)
 }
 
-pub(super) fn field(field: &'static str, value: &impl ToString) -> RecordError {
+pub(super) fn invalid_field(field: &'static str, value: &impl ToString) -> RecordError {
     let value = value.to_string();
     RecordError::Field { field, value }
 }
 
-fn encode_servers(
+fn encode_membership(
     servers: &Membership<ServerId, Peer>,
-    octets: &mut Vec<u8>,
+    bytes: &mut Vec<u8>,
 ) -> Result<(), RecordError> {
     let sets = servers.get_joint_config();
-    encode_length("the number of sets of voters", sets.len(), octets)?;
+    encode_length("the number of sets of voters", sets.len(), bytes)?;
     for set in sets {
-        encode_length("the number of voters", set.len(), octets)?;
-        octets.extend(set.iter().flat_map(|id| id.0.to_be_bytes()));
+        encode_length("the number of voters", set.len(), bytes)?;
+        bytes.extend(set.iter().flat_map(|id| id.0.to_be_bytes()));
     }
-    encode_length("the number of servers", servers.nodes().count(), octets)?;
+    encode_length("the number of servers", servers.nodes().count(), bytes)?;
     for (id, peer) in servers.nodes() {
-        octets.extend(id.0.to_be_bytes());
-        encode_length("the name of a server", peer.name.len(), octets)?;
-        octets.extend_from_slice(peer.name.as_bytes());
-        encode_address(peer.address, octets);
+        bytes.extend(id.0.to_be_bytes());
+        encode_length("the name of a server", peer.name.len(), bytes)?;
+        bytes.extend_from_slice(peer.name.as_bytes());
+        encode_address(peer.address, bytes);
     }
     Ok(())
 }
@@ -269,30 +269,32 @@ fn encode_servers(
 fn encode_length(
     field: &'static str,
     length: usize,
-    octets: &mut Vec<u8>,
+    bytes: &mut Vec<u8>,
 ) -> Result<(), RecordError> {
     let short = u16::try_from(length).map_err(|_| RecordError::TooLong { field, length })?;
-    octets.extend(short.to_be_bytes());
+    bytes.extend(short.to_be_bytes());
     Ok(())
 }
 
-fn encode_address(address: SocketAddr, octets: &mut Vec<u8>) {
+fn encode_address(address: SocketAddr, bytes: &mut Vec<u8>) {
     match address {
         SocketAddr::V4(address) => {
-            octets.push(4);
-            octets.extend(address.ip().octets());
+            bytes.push(4);
+            bytes.extend(address.ip().octets());
         }
         SocketAddr::V6(address) => {
-            octets.push(6);
-            octets.extend(address.ip().octets());
-            address.flowinfo().put(octets);
-            address.scope_id().put(octets);
+            bytes.push(6);
+            bytes.extend(address.ip().octets());
+            address.flowinfo().put(bytes);
+            address.scope_id().put(bytes);
         }
     }
-    address.port().put(octets);
+    address.port().put(bytes);
 }
 
-fn decode_servers(body: &mut Fields<'_>) -> Result<Membership<ServerId, Peer>, RecordError> {
+fn decode_membership(
+    body: &mut FieldReader<'_>,
+) -> Result<Membership<ServerId, Peer>, RecordError> {
     let mut sets = Vec::new();
     for _ in 0..body.field::<u16>()? {
         let voters = (0..body.field::<u16>()?).map(|_| body.field());
@@ -303,15 +305,15 @@ fn decode_servers(body: &mut Fields<'_>) -> Result<Membership<ServerId, Peer>, R
         let id = body.field()?;
         let length = usize::from(body.field::<u16>()?);
         let name = std::str::from_utf8(body.take(length)?);
-        let name = name.map_err(|error| field("the name of a server", &error))?;
+        let name = name.map_err(|error| invalid_field("the name of a server", &error))?;
         let name = name.to_owned();
         let address = decode_address(body)?;
         peers.insert(id, Peer { name, address });
     }
-    Membership::new(sets, peers).map_err(|error| RecordError::Servers(error.to_string()))
+    Membership::new(sets, peers).map_err(|error| RecordError::Membership(error.to_string()))
 }
 
-fn decode_address(body: &mut Fields<'_>) -> Result<SocketAddr, RecordError> {
+fn decode_address(body: &mut FieldReader<'_>) -> Result<SocketAddr, RecordError> {
     match body.field::<u8>()? {
         4 => {
             let ip = Ipv4Addr::from(body.array::<4>()?);
@@ -322,33 +324,33 @@ fn decode_address(body: &mut Fields<'_>) -> Result<SocketAddr, RecordError> {
             let (flow, scope) = (body.field::<u32>()?, body.field::<u32>()?);
             Ok(SocketAddrV6::new(ip, body.field::<u16>()?, flow, scope).into())
         }
-        family => Err(field("the family of an address", &family)),
+        family => Err(invalid_field("the family of an address", &family)),
     }
 }
 
 /// Reads fields in sequence, checking every length.
-pub(super) struct Fields<'a> {
+pub(super) struct FieldReader<'a> {
     rest: &'a [u8],
-    octets: usize,
+    total_len: usize,
 }
 
-impl<'a> Fields<'a> {
-    fn new(octets: &'a [u8]) -> Self {
+impl<'a> FieldReader<'a> {
+    fn new(bytes: &'a [u8]) -> Self {
         Self {
-            rest: octets,
-            octets: octets.len(),
+            rest: bytes,
+            total_len: bytes.len(),
         }
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
-        let short = RecordError::Short(self.octets);
+        let short = RecordError::Truncated(self.total_len);
         let (field, rest) = self.rest.split_at_checked(length).ok_or(short)?;
         self.rest = rest;
         Ok(field)
     }
 
     fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], RecordError> {
-        let short = RecordError::Short(self.octets);
+        let short = RecordError::Truncated(self.total_len);
         let (field, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(short)?;
         self.rest = rest;
         Ok(*field)
@@ -358,10 +360,10 @@ impl<'a> Fields<'a> {
         T::take(self)
     }
 
-    fn end(&self) -> Result<(), RecordError> {
+    fn expect_end(&self) -> Result<(), RecordError> {
         match self.rest.len() {
             0 => Ok(()),
-            octets => Err(RecordError::Long(octets)),
+            bytes => Err(RecordError::TrailingBytes(bytes)),
         }
     }
 }

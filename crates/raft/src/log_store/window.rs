@@ -9,22 +9,22 @@ use std::ops::Range;
 
 use crate::types::{Entry, LogId};
 
-use super::facts::Facts;
-use super::record::weight;
+use super::metadata::LogMetadata;
+use super::record::approximate_size;
 
 /// An entry's index does not follow the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected index {next}, found {index}")]
-pub(super) struct NotNext {
+pub(super) struct IndexGap {
     index: u64,
     next: u64,
 }
 
 /// Where the entries of a range are stored.
 #[derive(Debug)]
-pub(super) struct RangePlace {
+pub(super) struct RangeLookup {
     /// The indexes that are only on disk, possibly none.
-    pub(super) old: Range<u64>,
+    pub(super) on_disk: Range<u64>,
     /// The entries after those, from memory.
     pub(super) recent: Vec<Entry>,
 }
@@ -33,7 +33,7 @@ pub(super) struct RangePlace {
 #[derive(Debug)]
 pub(super) struct Window {
     /// The values stored alongside the entries.
-    pub(super) facts: Facts,
+    pub(super) metadata: LogMetadata,
     /// Index of the first entry, or of the next one if the log is empty. Earlier entries are
     /// removed from disk.
     pub(super) first: u64,
@@ -43,25 +43,28 @@ pub(super) struct Window {
     pub(super) last: Option<LogId>,
     /// The tail of the log, limited by size.
     recent: VecDeque<Entry>,
-    recent_octets: usize,
+    recent_bytes: usize,
     /// `None` for an in-memory log, which retains everything.
-    recent_max: Option<usize>,
+    max_recent_bytes: Option<usize>,
     /// Entries before this index are durable.
     durable: u64,
 }
 
 impl Window {
     /// Creates a log with no entries.
-    pub(super) fn new(facts: Facts, recent_max: Option<usize>) -> Self {
-        let first = facts.purged.as_ref().map_or(0, |purged| purged.index + 1);
+    pub(super) fn new(metadata: LogMetadata, max_recent_bytes: Option<usize>) -> Self {
+        let first = metadata
+            .purged
+            .as_ref()
+            .map_or(0, |purged| purged.index + 1);
         Self {
             first,
             next: first,
-            last: facts.purged,
-            facts,
+            last: metadata.purged,
+            metadata,
             recent: VecDeque::new(),
-            recent_octets: 0,
-            recent_max,
+            recent_bytes: 0,
+            max_recent_bytes,
             durable: first,
         }
     }
@@ -70,13 +73,13 @@ impl Window {
     /// the log shorter than the commit index. Its entries then count as committed only if the same
     /// leader wrote them, since others may be about to be overwritten.
     pub(super) fn committed(&self) -> Option<LogId> {
-        let (committed, last) = (self.facts.committed?, self.last?);
+        let (committed, last) = (self.metadata.committed?, self.last?);
         if committed.index <= last.index && committed <= last {
             Some(committed)
         } else if committed.leader_id == last.leader_id {
             Some(last)
         } else {
-            self.facts.purged
+            self.metadata.purged
         }
     }
 
@@ -84,18 +87,18 @@ impl Window {
     ///
     /// # Errors
     /// The entry's index does not follow the last one.
-    pub(super) fn append(&mut self, entry: Entry) -> Result<(), NotNext> {
+    pub(super) fn append(&mut self, entry: Entry) -> Result<(), IndexGap> {
         let index = entry.log_id.index;
-        if self.is_empty() && self.facts.purged.is_none() {
+        if self.is_empty() && self.metadata.purged.is_none() {
             (self.first, self.next, self.durable) = (index, index, index);
         }
         if index != self.next {
             let next = self.next;
-            return Err(NotNext { index, next });
+            return Err(IndexGap { index, next });
         }
         self.next += 1;
         self.last = Some(entry.log_id);
-        self.recent_octets += weight(&entry);
+        self.recent_bytes += approximate_size(&entry);
         self.recent.push_back(entry);
         Ok(())
     }
@@ -108,11 +111,13 @@ impl Window {
         if from == self.next {
             return from;
         }
-        self.last = position.filter(|_| from > self.first).or(self.facts.purged);
+        self.last = position
+            .filter(|_| from > self.first)
+            .or(self.metadata.purged);
         while self.next > from {
             self.next -= 1;
             if let Some(entry) = self.recent.pop_back() {
-                self.recent_octets -= weight(&entry);
+                self.recent_bytes -= approximate_size(&entry);
             }
         }
         self.durable = self.durable.min(from);
@@ -122,15 +127,15 @@ impl Window {
     /// Removes the entries up to and including `position`. Returns `false` if they were already
     /// purged.
     pub(super) fn purge(&mut self, position: LogId) -> bool {
-        if self.facts.purged.map(|purged| purged.index) >= Some(position.index) {
+        if self.metadata.purged.map(|purged| purged.index) >= Some(position.index) {
             return false;
         }
-        self.facts.purged = Some(position);
+        self.metadata.purged = Some(position);
         self.first = position.index + 1;
         while self.recent_first() < self.first
             && let Some(entry) = self.recent.pop_front()
         {
-            self.recent_octets -= weight(&entry);
+            self.recent_bytes -= approximate_size(&entry);
         }
         // Purging past the end, as after installing a snapshot, moves the end of the log too.
         if self.next <= self.first {
@@ -144,41 +149,41 @@ impl Window {
     /// Records that all entries before `index` are durable, and evicts those over the memory limit.
     pub(super) fn set_durable(&mut self, index: u64) {
         self.durable = index.min(self.next);
-        let Some(recent_max) = self.recent_max else {
+        let Some(max_recent_bytes) = self.max_recent_bytes else {
             return;
         };
-        while self.recent_octets > recent_max
+        while self.recent_bytes > max_recent_bytes
             && self.recent_first() < self.durable
             && let Some(entry) = self.recent.pop_front()
         {
-            self.recent_octets -= weight(&entry);
+            self.recent_bytes -= approximate_size(&entry);
         }
     }
 
     /// Locates the available entries in `range`. Returns recent entries up to the size limit, or
     /// one if it alone is larger. If on-disk entries come first, recent ones are returned only when
     /// the limit is `usize::MAX`.
-    pub(super) fn find(&self, range: &Range<u64>, octets_max: usize) -> RangePlace {
+    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> RangeLookup {
         let end = range.end.min(self.next);
         let start = range.start.clamp(self.first, end.max(self.first));
         let recent_first = self.recent_first();
-        let old = start..end.min(recent_first).max(start);
+        let on_disk = start..end.min(recent_first).max(start);
         let mut recent = Vec::new();
-        if old.is_empty() || octets_max == usize::MAX {
+        if on_disk.is_empty() || max_bytes == usize::MAX {
             let skipped = start.saturating_sub(recent_first);
             let length = end.saturating_sub(start.max(recent_first));
             let entries = self.recent.iter();
             let entries = entries.skip(usize::try_from(skipped).unwrap_or(usize::MAX));
-            let mut octets = 0_usize;
+            let mut bytes = 0_usize;
             for entry in entries.take(usize::try_from(length).unwrap_or(usize::MAX)) {
-                octets = octets.saturating_add(weight(entry));
-                if octets > octets_max && !recent.is_empty() {
+                bytes = bytes.saturating_add(approximate_size(entry));
+                if bytes > max_bytes && !recent.is_empty() {
                     break;
                 }
                 recent.push(entry.clone());
             }
         }
-        RangePlace { old, recent }
+        RangeLookup { on_disk, recent }
     }
 
     fn is_empty(&self) -> bool {

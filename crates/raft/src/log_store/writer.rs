@@ -2,9 +2,9 @@
 //! acknowledges them. An in-memory log acknowledges immediately.
 //!
 //! On ENOSPC the queued changes wait for space: openraft sees only a slow disk, and
-//! [`Condition::Full`] makes a leader hand over to another server. Any other failed write closes
+//! [`LogStatus::DiskFull`] makes a leader hand over to another server. Any other failed write closes
 //! the log, because its durability is unknown and neither the database nor openraft can continue.
-//! All waiters get the error, the file is closed, and [`Condition::Failed`] tells the owner that it
+//! All waiters get the error, the file is closed, and [`LogStatus::Failed`] tells the owner that it
 //! can be reopened. Everything acknowledged is still there.
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
@@ -20,30 +20,30 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use herald_base::clock;
 
-use super::condition::{Condition, is_exhausted, is_full, room};
-use super::disk::{Change, Disk};
-use super::facts::Fact;
-use super::record::weight;
-use super::view::View;
+use super::disk::{Disk, LogChange};
+use super::metadata::MetadataUpdate;
+use super::record::approximate_size;
+use super::status::{LogStatus, free_space, is_disk_full, is_resource_exhausted};
+use super::view::DiskView;
 use super::window::Window;
 use crate::lock;
 use crate::types::{Entry, LogId, Types};
 
 /// Maximum entries queued for the disk. Further appends wait.
-const ENTRIES_MAX: usize = 65_536;
+const MAX_QUEUED_ENTRIES: usize = 65_536;
 /// Maximum bytes queued for the disk, unless a single append is larger.
-const OCTETS_MAX: usize = 64 << 20;
+const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Minimum interval between writes of the commit index to the log. The commit file gets it
 /// immediately.
-const COMMITTED_DELAY: Duration = Duration::from_millis(100);
+const COMMIT_WRITE_DELAY: Duration = Duration::from_millis(100);
 /// How long changes are still accepted after the agent starts to shut down.
-const STOP_DELAY: Duration = Duration::from_millis(500);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 /// How often a full disk is checked for free space.
-const ROOM_INTERVAL: Duration = Duration::from_secs(1);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Free space required for recovery, in addition to twice the queued bytes.
-const ROOM_OCTETS_MIN: u64 = 8 << 20;
+const MIN_FREE_BYTES: u64 = 8 << 20;
 /// A transaction may remove at least this many purged entries from the disk.
-const REMOVE_MIN: usize = 4_096;
+const MIN_REMOVAL_BATCH: usize = 4_096;
 
 /// Who to notify when a change is durable.
 pub(super) enum Waiter {
@@ -56,26 +56,26 @@ pub(super) enum Waiter {
 }
 
 impl Waiter {
-    fn tell(self, result: io::Result<()>) {
+    fn notify(self, result: io::Result<()>) {
         match self {
             Self::Nobody => {}
             Self::Flushed(callback) => callback.io_completed(result),
             // The caller may have been cancelled.
-            Self::Durable(caller) => drop(caller.send(result)),
+            Self::Durable(sender) => drop(sender.send(result)),
         }
     }
 }
 
 /// Entries that are only on disk: a view of the file, and their indexes.
-pub(super) type Older = (View, Range<u64>);
+pub(super) type OnDiskRange = (DiskView, Range<u64>);
 
 /// The state that the log's users share with the writing thread.
 pub(super) struct Shared {
     state: Mutex<State>,
-    work: Condvar,
-    room: Notify,
+    work_available: Condvar,
+    capacity_available: Notify,
     disk: Option<Disk>,
-    condition: watch::Sender<Condition>,
+    status: watch::Sender<LogStatus>,
 }
 
 type Guard<'a> = MutexGuard<'a, State>;
@@ -84,24 +84,24 @@ struct State {
     window: Window,
     queue: Queue,
     /// Since when the commit index has had an unwritten change.
-    committed_since: Option<Instant>,
+    commit_dirty_since: Option<Instant>,
     /// Purged entries may still be on disk.
-    removing: bool,
+    purge_pending: bool,
     /// The log was closed, or its last handle dropped.
-    abandoned: bool,
+    closing: bool,
     /// When the shutdown grace period ends.
-    stop_by: Option<Instant>,
+    shutdown_deadline: Option<Instant>,
     /// Why changes are no longer accepted.
-    end: Option<Arc<str>>,
+    close_reason: Option<Arc<str>>,
 }
 
 /// The changes waiting to be written.
 #[derive(Default)]
 struct Queue {
-    changes: Vec<Change>,
+    changes: Vec<LogChange>,
     waiters: Vec<Waiter>,
     entries: usize,
-    octets: usize,
+    bytes: usize,
     /// The lowest index that the changes touch.
     lowest: Option<u64>,
 }
@@ -112,30 +112,30 @@ impl Shared {
         let state = State {
             window,
             queue: Queue::default(),
-            committed_since: None,
+            commit_dirty_since: None,
             // Entries purged just before the last shutdown may still be on disk.
-            removing: disk.is_some(),
-            abandoned: false,
-            stop_by: None,
-            end: None,
+            purge_pending: disk.is_some(),
+            closing: false,
+            shutdown_deadline: None,
+            close_reason: None,
         };
         Self {
             state: Mutex::new(state),
-            work: Condvar::new(),
-            room: Notify::new(),
+            work_available: Condvar::new(),
+            capacity_available: Notify::new(),
             disk,
-            condition: watch::Sender::new(Condition::Open),
+            status: watch::Sender::new(LogStatus::Open),
         }
     }
 
     /// Subscribes to the log's status.
-    pub(super) fn condition(&self) -> watch::Receiver<Condition> {
-        self.condition.subscribe()
+    pub(super) fn subscribe_status(&self) -> watch::Receiver<LogStatus> {
+        self.status.subscribe()
     }
 
     /// Runs a closure on the in-memory state of the log.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&Window) -> T) -> T {
-        look(&lock(&self.state).window)
+    pub(super) fn with_window<T>(&self, read: impl FnOnce(&Window) -> T) -> T {
+        read(&lock(&self.state).window)
     }
 
     /// Returns the in-memory entries of `range`, and a view of the file for any before them.
@@ -145,13 +145,13 @@ impl Shared {
     pub(super) fn find(
         &self,
         range: &Range<u64>,
-        octets_max: usize,
-    ) -> io::Result<(Vec<Entry>, Option<Older>)> {
+        max_bytes: usize,
+    ) -> io::Result<(Vec<Entry>, Option<OnDiskRange>)> {
         let state = lock(&self.state);
-        let found = state.window.find(range, octets_max);
+        let found = state.window.find(range, max_bytes);
         // Open the view under the lock, so that it contains no change accepted later.
         let view = match &self.disk {
-            Some(disk) if !found.old.is_empty() => Some((disk.view()?, found.old)),
+            Some(disk) if !found.on_disk.is_empty() => Some((disk.view()?, found.on_disk)),
             _ => None,
         };
         Ok((found.recent, view))
@@ -162,24 +162,24 @@ impl Shared {
     /// # Errors
     /// The indexes are not contiguous, or the log is closed. Nothing changed.
     pub(super) async fn append(&self, entries: Vec<Entry>, waiter: Waiter) -> io::Result<()> {
-        let octets = entries.iter().map(weight).sum::<usize>();
-        let mut state = self.with_room(octets).await?;
+        let bytes = entries.iter().map(approximate_size).sum::<usize>();
+        let mut state = self.lock_with_capacity(bytes).await?;
         // Check the whole batch first, so that an error leaves the window unchanged.
         let indexes = entries.iter().map(|entry| entry.log_id.index);
         let mut following = indexes.clone().zip(indexes.skip(1));
         if let Some((index, next)) = following.find(|(index, next)| index + 1 != *next) {
-            return Err(invalid(format!("entry {next} comes after {index}")));
+            return Err(invalid_input(format!("entry {next} comes after {index}")));
         }
         for entry in &entries {
             let appended = state.window.append(entry.clone());
-            appended.map_err(|error| invalid(error.to_string()))?;
+            appended.map_err(|error| invalid_input(error.to_string()))?;
         }
-        state.queue.octets += octets;
+        state.queue.bytes += bytes;
         state.queue.entries += entries.len();
         if let Some(first) = entries.first() {
             state.queue.touch(first.log_id.index);
         }
-        self.push(state, Change::Append(entries), waiter);
+        self.push(state, LogChange::Append(entries), waiter);
         Ok(())
     }
 
@@ -187,21 +187,21 @@ impl Shared {
     ///
     /// # Errors
     /// The log is closed. Nothing changed.
-    pub(super) fn change(
+    pub(super) fn modify(
         &self,
         waiter: Waiter,
-        change: impl FnOnce(&mut Window) -> Option<Change>,
+        change: impl FnOnce(&mut Window) -> Option<LogChange>,
     ) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.usable()?;
+        state.ensure_open()?;
         match change(&mut state.window) {
             Some(change) => {
-                if let Change::Truncate(from) = change {
+                if let LogChange::Truncate(from) = change {
                     state.queue.touch(from);
                 }
                 self.push(state, change, waiter);
             }
-            None => waiter.tell(Ok(())),
+            None => waiter.notify(Ok(())),
         }
         Ok(())
     }
@@ -210,13 +210,14 @@ impl Shared {
     ///
     /// # Errors
     /// The log is closed, or this write fails.
-    pub(super) async fn set(&self, fact: Fact) -> io::Result<()> {
-        let (caller, told) = oneshot::channel();
-        self.change(Waiter::Durable(caller), |window| {
-            window.facts.set(fact.clone());
-            Some(Change::Fact(fact))
+    pub(super) async fn set_metadata(&self, update: MetadataUpdate) -> io::Result<()> {
+        let (sender, done) = oneshot::channel();
+        self.modify(Waiter::Durable(sender), |window| {
+            window.metadata.set(update.clone());
+            Some(LogChange::Metadata(update))
         })?;
-        told.await.unwrap_or_else(|_| Err(ended("it is closed")))
+        done.await
+            .unwrap_or_else(|_| Err(closed_error("it is closed")))
     }
 
     /// Records the commit index. A later transaction writes it.
@@ -225,82 +226,85 @@ impl Shared {
     /// The log is closed. Nothing changed.
     pub(super) fn set_committed(&self, position: LogId) -> io::Result<()> {
         if let Some(disk) = &self.disk {
-            disk.committed.write(&position);
+            disk.commit_file.write(&position);
         }
         let mut state = lock(&self.state);
-        state.usable()?;
-        state.window.facts.set(Fact::Committed(position));
-        if self.disk.is_some() && state.committed_since.is_none() {
-            state.committed_since = Some(clock::monotonic());
-            self.work.notify_one();
+        state.ensure_open()?;
+        state
+            .window
+            .metadata
+            .set(MetadataUpdate::Committed(position));
+        if self.disk.is_some() && state.commit_dirty_since.is_none() {
+            state.commit_dirty_since = Some(clock::monotonic());
+            self.work_available.notify_one();
         }
         Ok(())
     }
 
     /// Closes the log: queued changes are written, then the file is closed.
-    pub(super) fn abandon(&self) {
-        lock(&self.state).abandoned = true;
-        self.work.notify_one();
+    pub(super) fn request_close(&self) {
+        lock(&self.state).closing = true;
+        self.work_available.notify_one();
     }
 
     /// Starts the shutdown grace period, after which no changes are accepted.
-    pub(super) fn stop(&self) {
-        lock(&self.state).stop_by = Some(clock::monotonic() + STOP_DELAY);
-        self.work.notify_one();
+    pub(super) fn begin_shutdown(&self) {
+        lock(&self.state).shutdown_deadline = Some(clock::monotonic() + SHUTDOWN_GRACE);
+        self.work_available.notify_one();
     }
 
     /// Runs the writer loop until the log closes.
-    pub(super) fn write(&self) {
+    pub(super) fn run_writer(&self) {
         let Some(disk) = &self.disk else { return };
-        let mut condition = Condition::Closed;
-        while let Some((queue, keep_from)) = self.next() {
+        let mut status = LogStatus::Closed;
+        while let Some((queue, keep_from)) = self.next_batch() {
             match self.write_batch(disk, &queue, keep_from) {
                 Ok(more) => {
-                    self.written(more);
-                    queue.tell(&Ok(()));
+                    self.finish_batch(more);
+                    queue.notify(&Ok(()));
                 }
                 Err(error) => {
                     tracing::error!("the log accepts no more writes: {error}");
-                    condition = Condition::Failed(error.to_string().into());
+                    status = LogStatus::Failed(error.to_string().into());
                     // Close the file first, since a waiter may reopen it immediately.
-                    self.end(&error.to_string(), disk);
-                    queue.tell(&Err(error));
+                    self.close(&error.to_string(), disk);
+                    queue.notify(&Err(error));
                     break;
                 }
             }
         }
-        self.end("the agent is shutting down", disk);
-        self.condition.send_replace(condition);
+        self.close("the agent is shutting down", disk);
+        self.status.send_replace(status);
     }
 
     /// Writes a batch, waiting for space if the disk is full. Returns whether purged entries remain
     /// on disk.
     fn write_batch(&self, disk: &Disk, queue: &Queue, keep_from: u64) -> io::Result<bool> {
         // Remove faster than entries are appended, so that the file stays bounded.
-        let remove_max = REMOVE_MIN.max(queue.entries * 2);
+        let max_removals = MIN_REMOVAL_BATCH.max(queue.entries * 2);
         let mut waited = false;
         loop {
-            let error = match disk.write(&queue.changes, keep_from, remove_max) {
+            let error = match disk.write(&queue.changes, keep_from, max_removals) {
                 Ok(more) => {
                     if waited {
                         tracing::info!("disk space is available again: the log accepts writes");
-                        self.condition.send_replace(Condition::Open);
+                        self.status.send_replace(LogStatus::Open);
                     }
                     return Ok(more);
                 }
-                Err(error) if is_full(&error) => error,
+                Err(error) if is_disk_full(&error) => error,
                 Err(error) => return Err(error),
             };
             if !waited {
                 tracing::error!(
                     "{error}: this server stores no more writes until disk space is freed; at least {} \
                      MiB must be free",
-                    room_for(queue) >> 20
+                    required_space(queue) >> 20
                 );
-                self.condition.send_replace(Condition::Full);
+                self.status.send_replace(LogStatus::DiskFull);
             }
             waited = true;
-            self.wait_for_room(disk, room_for(queue), error)?;
+            self.wait_for_space(disk, required_space(queue), error)?;
         }
     }
 
@@ -309,56 +313,62 @@ impl Shared {
     /// # Errors
     /// The file cannot be reopened. If the log is closed meanwhile, returns the original error,
     /// `full`.
-    fn wait_for_room(&self, disk: &Disk, octets: u64, full: io::Error) -> io::Result<()> {
+    fn wait_for_space(&self, disk: &Disk, bytes: u64, full: io::Error) -> io::Result<()> {
         loop {
-            if self.ends_within(ROOM_INTERVAL) {
+            if self.wait_for_close(SPACE_POLL_INTERVAL) {
                 return Err(full);
             }
             // If the free space is unknown, just try.
-            if room(&disk.path).is_ok_and(|room| room < octets) {
+            if free_space(&disk.path).is_ok_and(|available| available < bytes) {
                 continue;
             }
             match disk.reopen() {
-                Err(error) if is_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => {}
-                Err(error) if is_exhausted(&error) => {}
+                Err(error)
+                    if is_disk_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => {}
+                Err(error) if is_resource_exhausted(&error) => {}
                 reopened => return reopened,
             }
         }
     }
 
     /// Waits for `time`, or until the log should close. Returns whether it should.
-    fn ends_within(&self, time: Duration) -> bool {
+    fn wait_for_close(&self, time: Duration) -> bool {
         let until = clock::monotonic() + time;
         let mut state = lock(&self.state);
         loop {
             let now = clock::monotonic();
-            if state.ends(now) || now >= until {
-                return state.ends(now);
+            if state.should_close(now) || now >= until {
+                return state.should_close(now);
             }
-            let next = state.stop_by.map_or(until, |at| at.min(until));
+            let next = state.shutdown_deadline.map_or(until, |at| at.min(until));
             state = self.wait(state, Some(next - now));
         }
     }
 
     /// Waits for changes and returns them with the first index to retain. Returns `None` once the
     /// log should close and nothing is queued.
-    fn next(&self) -> Option<(Queue, u64)> {
+    fn next_batch(&self) -> Option<(Queue, u64)> {
         let mut state = lock(&self.state);
         loop {
             let now = clock::monotonic();
-            let ends = state.ends(now);
-            let committed_at = state.committed_since.map(|since| since + COMMITTED_DELAY);
-            let due = committed_at.is_some_and(|at| ends || at <= now);
-            if !state.queue.changes.is_empty() || due || (state.removing && !ends) {
-                let batch = (state.take(due), state.window.first);
+            let should_close = state.should_close(now);
+            let committed_at = state
+                .commit_dirty_since
+                .map(|since| since + COMMIT_WRITE_DELAY);
+            let due = committed_at.is_some_and(|at| should_close || at <= now);
+            if !state.queue.changes.is_empty() || due || (state.purge_pending && !should_close) {
+                let batch = (state.take_batch(due), state.window.first);
                 drop(state);
-                self.room.notify_waiters();
+                self.capacity_available.notify_waiters();
                 return Some(batch);
             }
-            if ends {
+            if should_close {
                 return None;
             }
-            let next = [committed_at, state.stop_by].into_iter().flatten().min();
+            let next = [committed_at, state.shutdown_deadline]
+                .into_iter()
+                .flatten()
+                .min();
             state = self.wait(state, next.map(|at| at.saturating_duration_since(now)));
         }
     }
@@ -366,102 +376,105 @@ impl Shared {
     /// Releases the lock until there is work, or `limit` has passed.
     fn wait<'a>(&self, state: Guard<'a>, limit: Option<Duration>) -> Guard<'a> {
         let Some(limit) = limit else {
-            let waited = self.work.wait(state);
+            let waited = self.work_available.wait(state);
             return waited.unwrap_or_else(PoisonError::into_inner);
         };
-        let waited = self.work.wait_timeout(state, limit);
+        let waited = self.work_available.wait_timeout(state, limit);
         waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn written(&self, more: bool) {
+    fn finish_batch(&self, more: bool) {
         let mut state = lock(&self.state);
-        state.removing |= more;
+        state.purge_pending |= more;
         // Everything is durable except what has been queued since this batch was taken.
         let durable = state.queue.lowest.unwrap_or(u64::MAX);
         state.window.set_durable(durable);
     }
 
     /// Stops accepting changes, closes the file and fails all waiters.
-    fn end(&self, reason: &str, disk: &Disk) {
+    fn close(&self, reason: &str, disk: &Disk) {
         let queue = {
             let mut state = lock(&self.state);
-            state.end.get_or_insert_with(|| reason.into());
+            state.close_reason.get_or_insert_with(|| reason.into());
             std::mem::take(&mut state.queue)
         };
         disk.close();
-        queue.tell(&Err(ended(reason)));
-        self.room.notify_waiters();
+        queue.notify(&Err(closed_error(reason)));
+        self.capacity_available.notify_waiters();
     }
 
     /// Waits until the queue has capacity for this many more bytes, and returns the lock.
-    async fn with_room(&self, octets: usize) -> io::Result<Guard<'_>> {
+    async fn lock_with_capacity(&self, bytes: usize) -> io::Result<Guard<'_>> {
         loop {
             // Register before checking, or a notification in between would be missed.
-            let room = self.room.notified();
+            let available = self.capacity_available.notified();
             {
                 let state = lock(&self.state);
-                state.usable()?;
-                if state.queue.has_room(octets) {
+                state.ensure_open()?;
+                if state.queue.has_capacity(bytes) {
                     return Ok(state);
                 }
             }
-            room.await;
+            available.await;
         }
     }
 
-    fn push(&self, mut state: Guard<'_>, change: Change, waiter: Waiter) {
+    fn push(&self, mut state: Guard<'_>, change: LogChange, waiter: Waiter) {
         if self.disk.is_none() {
             state.queue = Queue::default();
             drop(state);
-            waiter.tell(Ok(()));
+            waiter.notify(Ok(()));
             return;
         }
         state.queue.changes.push(change);
         state.queue.waiters.push(waiter);
         drop(state);
-        self.work.notify_one();
+        self.work_available.notify_one();
     }
 }
 
 impl State {
-    fn usable(&self) -> io::Result<()> {
-        self.end
+    fn ensure_open(&self) -> io::Result<()> {
+        self.close_reason
             .as_deref()
-            .map_or(Ok(()), |reason| Err(ended(reason)))
+            .map_or(Ok(()), |reason| Err(closed_error(reason)))
     }
 
     /// Returns whether the log should close once the queue is written.
-    fn ends(&self, now: Instant) -> bool {
-        self.abandoned || self.stop_by.is_some_and(|at| at <= now)
+    fn should_close(&self, now: Instant) -> bool {
+        self.closing || self.shutdown_deadline.is_some_and(|at| at <= now)
     }
 
     /// Takes the queued changes, adding the commit index if it is `due`.
-    fn take(&mut self, due: bool) -> Queue {
-        self.removing = false;
+    fn take_batch(&mut self, due: bool) -> Queue {
+        self.purge_pending = false;
         let mut queue = std::mem::take(&mut self.queue);
         if due
-            && self.committed_since.take().is_some()
-            && let Some(committed) = self.window.facts.committed
+            && self.commit_dirty_since.take().is_some()
+            && let Some(committed) = self.window.metadata.committed
         {
-            queue.changes.push(Change::Fact(Fact::Committed(committed)));
+            queue
+                .changes
+                .push(LogChange::Metadata(MetadataUpdate::Committed(committed)));
         }
         queue
     }
 }
 
 impl Queue {
-    fn has_room(&self, octets: usize) -> bool {
+    fn has_capacity(&self, bytes: usize) -> bool {
         self.changes.is_empty()
-            || (self.entries < ENTRIES_MAX && self.octets.saturating_add(octets) <= OCTETS_MAX)
+            || (self.entries < MAX_QUEUED_ENTRIES
+                && self.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES)
     }
 
     fn touch(&mut self, index: u64) {
         self.lowest = Some(self.lowest.map_or(index, |lowest| lowest.min(index)));
     }
 
-    fn tell(self, result: &io::Result<()>) {
+    fn notify(self, result: &io::Result<()>) {
         for waiter in self.waiters {
-            waiter.tell(match result {
+            waiter.notify(match result {
                 Ok(()) => Ok(()),
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             });
@@ -470,14 +483,14 @@ impl Queue {
 }
 
 /// Returns the free space needed before `queue` is retried.
-fn room_for(queue: &Queue) -> u64 {
-    ROOM_OCTETS_MIN + 2 * queue.octets as u64
+fn required_space(queue: &Queue) -> u64 {
+    MIN_FREE_BYTES + 2 * queue.bytes as u64
 }
 
-fn invalid(text: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, text)
+fn invalid_input(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
-fn ended(reason: &str) -> io::Error {
+fn closed_error(reason: &str) -> io::Error {
     io::Error::other(format!("the log accepts no more writes: {reason}"))
 }

@@ -9,29 +9,33 @@ use openraft::{EntryPayload, Membership};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::types::{AppendRequest, Entry, LogId, Peer, Proposal, SERVERS_MAX, ServerId, Vote};
+use crate::types::{AppendRequest, Entry, LogId, MAX_SERVERS, Peer, Proposal, ServerId, Vote};
 
 /// Maximum commands in one message.
-pub(super) const COMMANDS_MAX: usize = 512;
+pub(super) const MAX_COMMANDS: usize = 512;
 /// Maximum entries in one message.
-pub(super) const ENTRIES_MAX: usize = 4_096;
+pub(super) const MAX_ENTRIES: usize = 4_096;
 /// Maximum voter sets in a membership entry. Joint consensus uses two.
-const SETS_MAX: usize = 16;
+const MAX_VOTER_SETS: usize = 16;
 
 /// Deserialises the commands that a follower forwards.
 ///
 /// # Errors
 /// There are too many.
-pub(super) fn commands<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Proposal>, D::Error> {
-    Few::<_, COMMANDS_MAX>::deserialize(from).map(|few| few.0)
+pub(super) fn commands<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Proposal>, D::Error> {
+    BoundedVec::<_, MAX_COMMANDS>::deserialize(deserializer).map(|items| items.0)
 }
 
 /// Deserialises an append request, in the format in which openraft's own type serialises it.
 ///
 /// # Errors
 /// There are too many entries, or a membership names voters without addresses.
-pub(super) fn append<'de, D: Deserializer<'de>>(from: D) -> Result<AppendRequest, D::Error> {
-    let append = Append::deserialize(from)?;
+pub(super) fn append<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<AppendRequest, D::Error> {
+    let append = WireAppendRequest::deserialize(deserializer)?;
     let entries = append.entries.0.into_iter().map(WireEntry::validate);
     Ok(AppendRequest {
         vote: append.vote,
@@ -43,40 +47,40 @@ pub(super) fn append<'de, D: Deserializer<'de>>(from: D) -> Result<AppendRequest
 
 /// The fields of [`AppendRequest`].
 #[derive(Deserialize)]
-struct Append {
+struct WireAppendRequest {
     vote: Vote,
     prev_log_id: Option<LogId>,
-    entries: Few<WireEntry, ENTRIES_MAX>,
+    entries: BoundedVec<WireEntry, MAX_ENTRIES>,
     leader_commit: Option<LogId>,
 }
 
 #[derive(Deserialize)]
 struct WireEntry {
     log_id: LogId,
-    payload: Payload,
+    payload: WirePayload,
 }
 
 /// The variants of [`EntryPayload`], in the same order.
 #[derive(Deserialize)]
-enum Payload {
+enum WirePayload {
     Blank,
     Normal(Proposal),
-    Membership(Servers),
+    Membership(WireMembership),
 }
 
 #[derive(Deserialize)]
-struct Servers {
-    sets: Few<Few<ServerId, SERVERS_MAX>, SETS_MAX>,
+struct WireMembership {
+    sets: BoundedVec<BoundedVec<ServerId, MAX_SERVERS>, MAX_VOTER_SETS>,
     /// On the wire, a map is a sequence of pairs.
-    peers: Few<(ServerId, Peer), SERVERS_MAX>,
+    peers: BoundedVec<(ServerId, Peer), MAX_SERVERS>,
 }
 
 impl WireEntry {
     fn validate(self) -> Result<Entry, String> {
         let payload = match self.payload {
-            Payload::Blank => EntryPayload::Blank,
-            Payload::Normal(command) => EntryPayload::Normal(command),
-            Payload::Membership(Servers { sets, peers }) => {
+            WirePayload::Blank => EntryPayload::Blank,
+            WirePayload::Normal(command) => EntryPayload::Normal(command),
+            WirePayload::Membership(WireMembership { sets, peers }) => {
                 let sets = sets.0.into_iter().map(|set| set.0.into_iter().collect());
                 let sets: Vec<BTreeSet<ServerId>> = sets.collect();
                 let peers: BTreeMap<ServerId, Peer> = peers.0.into_iter().collect();
@@ -90,31 +94,31 @@ impl WireEntry {
 }
 
 /// A sequence of at most `MAX` items. Memory is allocated only for items that have arrived.
-struct Few<T, const MAX: usize>(Vec<T>);
+struct BoundedVec<T, const MAX: usize>(Vec<T>);
 
-impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for Few<T, MAX> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_seq(FewVisitor::<T, MAX>(PhantomData))
+impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for BoundedVec<T, MAX> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(BoundedVecVisitor::<T, MAX>(PhantomData))
     }
 }
 
-struct FewVisitor<T, const MAX: usize>(PhantomData<T>);
+struct BoundedVecVisitor<T, const MAX: usize>(PhantomData<T>);
 
-impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for FewVisitor<T, MAX> {
-    type Value = Few<T, MAX>;
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisitor<T, MAX> {
+    type Value = BoundedVec<T, MAX>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "at most {MAX} items")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Self::Value, A::Error> {
-        let mut few = Vec::new();
-        while let Some(one) = from.next_element()? {
-            if few.len() == MAX {
-                return Err(A::Error::invalid_length(few.len() + 1, &self));
+    fn visit_seq<A: SeqAccess<'de>>(self, mut deserializer: A) -> Result<Self::Value, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = deserializer.next_element()? {
+            if items.len() == MAX {
+                return Err(A::Error::invalid_length(items.len() + 1, &self));
             }
-            few.push(one);
+            items.push(item);
         }
-        Ok(Few(few))
+        Ok(BoundedVec(items))
     }
 }

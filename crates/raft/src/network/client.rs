@@ -14,95 +14,101 @@ use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use tokio::time::timeout;
 
-use super::failure::{Failure, broken, unexpected, unreachable};
-use super::link::{Answer, Link};
+use super::failure::{RpcFailure, network_error, unexpected_response, unreachable_error};
+use super::link::{Link, PendingResponse};
 use super::message::{Request, Response};
 use super::target::Target;
 use super::{send, split};
-use crate::snapshots::Image;
+use crate::snapshots::SnapshotImage;
 use crate::types::{
     AppendRequest, AppendResponse, LogId, SnapshotResponse, TransferRequest, TransferResponse,
     Types, Vote, VoteRequest, VoteResponse,
 };
 
 /// Maximum unanswered requests on one append stream.
-const STREAM_IN_FLIGHT_MAX: usize = 64;
+const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 /// Maximum bytes of unanswered requests, unless a single one is larger.
-const STREAM_OCTETS_MAX: usize = 4 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 /// Timeout for a response from a server that still answers pings, such as one with a slow disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial delays between attempts to reach a server. They are short, so that a returning server is
 /// contacted soon.
-const PAUSES_MILLISECONDS: [u64; 3] = [50, 100, 200];
+const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 /// The delay between all later attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(300);
+const MAX_BACKOFF: Duration = Duration::from_millis(300);
 
-type AppendOutcome = Result<StreamAppendResult<Types>, Failure>;
+type AppendOutcome = Result<StreamAppendResult<Types>, RpcFailure>;
 
 /// openraft's client for one server.
 pub(crate) struct Client {
     /// The connection for entries.
     pub(super) append: Arc<Target>,
     /// The connection for votes and leadership transfers.
-    pub(super) signs: Arc<Target>,
+    pub(super) heartbeats: Arc<Target>,
     /// The connection for snapshots.
     pub(super) snapshot: Arc<Target>,
 }
 
 impl Client {
     /// Requests a vote or a pre-vote.
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         request: VoteRequest,
-        before: bool,
+        pre_vote: bool,
         option: &RPCOption,
-    ) -> Result<VoteResponse, Failure> {
-        let request = Request::Vote { request, before };
-        match self.ask(RPCTypes::Vote, request, option).await? {
+    ) -> Result<VoteResponse, RpcFailure> {
+        let request = Request::Vote { request, pre_vote };
+        match self
+            .call_with_timeout(RPCTypes::Vote, request, option)
+            .await?
+        {
             Response::Vote(response) => Ok(response),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     /// Sends a short request on the heartbeat connection, within openraft's timeout.
-    async fn ask(
+    async fn call_with_timeout(
         &self,
         action: RPCTypes,
         request: Request,
         option: &RPCOption,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, RpcFailure> {
         let limit = option.hard_ttl();
-        let asked = async {
-            let link = self.signs.link().await.map_err(unreachable)?;
-            link.call(&request).await.map_err(broken)
+        let call = async {
+            let link = self.heartbeats.link().await.map_err(unreachable_error)?;
+            link.call(&request).await.map_err(network_error)
         };
-        let late = |_| {
+        let timed_out = |_| {
             RPCError::Timeout(Timeout {
                 action,
-                id: self.signs.dialler.id,
-                target: self.signs.id,
+                id: self.heartbeats.dialler.id,
+                target: self.heartbeats.id,
                 timeout: limit,
             })
         };
-        timeout(limit, asked).await.map_err(late)?
+        timeout(limit, call).await.map_err(timed_out)?
     }
 }
 
 impl RaftNetworkV2<Types> for Client {
-    type SnapshotData = Image;
+    type SnapshotData = SnapshotImage;
 
     async fn append_entries(
         &mut self,
         request: AppendRequest,
         _: RPCOption,
-    ) -> Result<AppendResponse, Failure> {
-        let link = self.append.link().await.map_err(unreachable)?;
+    ) -> Result<AppendResponse, RpcFailure> {
+        let link = self.append.link().await.map_err(unreachable_error)?;
         let mut last = AppendResponse::Success;
         for part in split::split(request) {
-            let called = timeout(ANSWER_TIMEOUT, link.call(&Request::Append(part))).await;
-            last = match called.map_err(|_| slow())?.map_err(broken)? {
+            let outcome = timeout(RESPONSE_TIMEOUT, link.call(&Request::Append(part))).await;
+            last = match outcome
+                .map_err(|_| timeout_error())?
+                .map_err(network_error)?
+            {
                 Response::Append(response) => response,
-                other => return Err(unexpected(&other)),
+                other => return Err(unexpected_response(&other)),
             };
             if last != AppendResponse::Success {
                 break;
@@ -115,21 +121,22 @@ impl RaftNetworkV2<Types> for Client {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, Failure>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RpcFailure>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let pipe = Pipe {
+            let pipeline = AppendPipeline {
                 input: Some(input),
                 target: Arc::clone(&self.append),
                 link: None,
                 parts: VecDeque::new(),
                 in_flight: VecDeque::new(),
-                octets: 0,
-                over: false,
+                bytes: 0,
+                finished: false,
             };
-            let appended: BoxStream<'s, AppendOutcome> = Box::pin(stream::unfold(pipe, Pipe::next));
+            let appended: BoxStream<'s, AppendOutcome> =
+                Box::pin(stream::unfold(pipeline, AppendPipeline::next));
             Ok(appended)
         })
     }
@@ -138,28 +145,28 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteResponse, Failure> {
-        self.ask_vote(request, false, &option).await
+    ) -> Result<VoteResponse, RpcFailure> {
+        self.request_vote(request, false, &option).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteResponse, Failure> {
-        self.ask_vote(request, true, &option).await
+    ) -> Result<VoteResponse, RpcFailure> {
+        self.request_vote(request, true, &option).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<Types, Image>,
+        snapshot: SnapshotOf<Types, SnapshotImage>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<Types>> {
         let sent = async {
-            let link = self.snapshot.link().await.map_err(unreachable)?;
-            send::send_over(&link, vote, snapshot).await
+            let link = self.snapshot.link().await.map_err(unreachable_error)?;
+            send::send_snapshot(&link, vote, snapshot).await
         };
         let result = tokio::select! {
             biased;
@@ -168,7 +175,7 @@ impl RaftNetworkV2<Types> for Client {
         };
         if result.is_err() {
             // Closing the connection makes the receiver discard the partial snapshot.
-            self.snapshot.hang_up();
+            self.snapshot.disconnect();
         }
         result
     }
@@ -177,22 +184,25 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: TransferRequest,
         option: RPCOption,
-    ) -> Result<TransferResponse, Failure> {
+    ) -> Result<TransferResponse, RpcFailure> {
         let request = Request::Transfer(request);
-        match self.ask(RPCTypes::TransferLeader, request, &option).await? {
+        match self
+            .call_with_timeout(RPCTypes::TransferLeader, request, &option)
+            .await?
+        {
             Response::Transfer(response) => Ok(response),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let pauses = PAUSES_MILLISECONDS.map(Duration::from_millis).into_iter();
-        Some(Backoff::new(pauses.chain(std::iter::repeat(PAUSE_MAX))))
+        let delays = BACKOFF_MS.map(Duration::from_millis).into_iter();
+        Some(Backoff::new(delays.chain(std::iter::repeat(MAX_BACKOFF))))
     }
 }
 
 /// Pipelined append requests, whose responses are processed in the order sent.
-struct Pipe<S> {
+struct AppendPipeline<S> {
     input: Option<S>,
     target: Arc<Target>,
     /// Opened at the first request. After a server was unreachable, openraft backs off before it
@@ -201,20 +211,20 @@ struct Pipe<S> {
     /// Unsent parts of a request that was split.
     parts: VecDeque<AppendRequest>,
     in_flight: VecDeque<SentAppend>,
-    octets: usize,
-    over: bool,
+    bytes: usize,
+    finished: bool,
 }
 
 struct SentAppend {
     previous: Option<LogId>,
     last: Option<LogId>,
-    octets: usize,
-    answer: Answer,
+    bytes: usize,
+    response: PendingResponse,
 }
 
-impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
+impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
     async fn next(mut self) -> Option<(AppendOutcome, Self)> {
-        if self.over {
+        if self.finished {
             return None;
         }
         let appended = self.advance().await?;
@@ -224,22 +234,22 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
     /// Sends requests while there is capacity, until the oldest one gets its response.
     async fn advance(&mut self) -> Option<AppendOutcome> {
         loop {
-            while self.has_room()
+            while self.has_capacity()
                 && let Some(part) = self.parts.pop_front()
             {
                 if let Err(error) = self.send(part).await {
-                    self.over = true;
+                    self.finished = true;
                     return Some(Err(error));
                 }
             }
-            let takes = self.has_room() && self.parts.is_empty() && self.input.is_some();
-            let input = self.input.as_mut().filter(|_| takes);
+            let wants_input = self.has_capacity() && self.parts.is_empty() && self.input.is_some();
+            let input = self.input.as_mut().filter(|_| wants_input);
             tokio::select! {
                 biased;
-                answer = first(&mut self.in_flight), if !self.in_flight.is_empty() => {
-                    return Some(self.conclude(answer));
+                response = oldest_response(&mut self.in_flight), if !self.in_flight.is_empty() => {
+                    return Some(self.handle_response(response));
                 }
-                request = async { input?.next().await }, if takes => match request {
+                request = async { input?.next().await }, if wants_input => match request {
                     Some(request) => self.parts.extend(split::split(request)),
                     None => self.input = None,
                 },
@@ -248,47 +258,47 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.in_flight.len() < STREAM_IN_FLIGHT_MAX && self.octets < STREAM_OCTETS_MAX
+    fn has_capacity(&self) -> bool {
+        self.in_flight.len() < MAX_IN_FLIGHT_REQUESTS && self.bytes < MAX_IN_FLIGHT_BYTES
     }
 
-    async fn send(&mut self, request: AppendRequest) -> Result<(), Failure> {
+    async fn send(&mut self, request: AppendRequest) -> Result<(), RpcFailure> {
         let link = if let Some(link) = &self.link {
             link
         } else {
-            let link = self.target.link().await.map_err(unreachable)?;
+            let link = self.target.link().await.map_err(unreachable_error)?;
             self.link.insert(link)
         };
         let previous = request.prev_log_id;
         let last = request.entries.last().map(RaftEntry::log_id).or(previous);
         let sent = link.send(&Request::Append(request)).await;
-        let (octets, answer) = sent.map_err(broken)?;
-        self.octets += octets;
+        let (bytes, response) = sent.map_err(network_error)?;
+        self.bytes += bytes;
         self.in_flight.push_back(SentAppend {
             previous,
             last,
-            octets,
-            answer,
+            bytes,
+            response,
         });
         Ok(())
     }
 
     /// Interprets the response to the oldest request. Anything but a full success ends the stream.
-    fn conclude(&mut self, answer: Result<Response, Failure>) -> AppendOutcome {
-        self.over = true;
+    fn handle_response(&mut self, response: Result<Response, RpcFailure>) -> AppendOutcome {
+        self.finished = true;
         let Some(sent) = self.in_flight.pop_front() else {
-            return Err(broken("a response without a request"));
+            return Err(network_error("a response without a request"));
         };
-        self.octets -= sent.octets;
-        match answer? {
+        self.bytes -= sent.bytes;
+        match response? {
             Response::Append(AppendResponse::Success) => {
-                self.over = false;
+                self.finished = false;
                 Ok(Ok(sent.last))
             }
             Response::Append(AppendResponse::PartialSuccess(until)) => {
-                self.over = until != sent.last;
+                self.finished = until != sent.last;
                 if until > sent.last {
-                    return Err(broken(
+                    return Err(network_error(
                         "the server acknowledged more entries than were sent",
                     ));
                 }
@@ -296,26 +306,30 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
             }
             Response::Append(AppendResponse::Conflict) => match sent.previous {
                 Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),
-                None => Err(broken("a conflict for a request without a previous entry")),
+                None => Err(network_error(
+                    "a conflict for a request without a previous entry",
+                )),
             },
             Response::Append(AppendResponse::HigherVote(vote)) => {
                 Ok(Err(StreamAppendError::HigherVote(vote)))
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
 
-async fn first(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, Failure> {
+async fn oldest_response(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, RpcFailure> {
     match in_flight.front_mut() {
         Some(sent) => {
-            let answer = timeout(ANSWER_TIMEOUT, sent.answer.wait()).await;
-            answer.map_err(|_| slow())?.map_err(broken)
+            let response = timeout(RESPONSE_TIMEOUT, sent.response.wait()).await;
+            response
+                .map_err(|_| timeout_error())?
+                .map_err(network_error)
         }
         None => std::future::pending().await,
     }
 }
 
-fn slow() -> Failure {
-    broken("the server is connected, but did not respond in time")
+fn timeout_error() -> RpcFailure {
+    network_error("the server is connected, but did not respond in time")
 }

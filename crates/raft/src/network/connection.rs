@@ -19,79 +19,81 @@ use tokio::time::{Instant, sleep_until, timeout};
 use herald_base::clock;
 use herald_base::task::Tasks;
 
-use super::check::{check, validate_commands};
-use super::counts::Counts;
-use super::guest::Guest;
-use super::link::{LinkReader, LinkWriter, write_now};
-use super::message::{self, Envelope, PARTS_IN_FLIGHT_MAX, Purpose, Request, Response, invalid};
-use super::receive::Receiver;
-use crate::peer::{Answers, NodeFailure};
+use super::inbound::InboundPeer;
+use super::link::{LinkReader, LinkWriter, write_and_flush};
+use super::message::{
+    self, Envelope, MAX_CHUNKS_IN_FLIGHT, Purpose, Request, Response, invalid_data,
+};
+use super::metrics::NetworkMetrics;
+use super::receive::SnapshotReceiver;
+use super::validate::{validate_commands, validate_request};
+use crate::peer::{NodeFailure, PeerService};
 
 /// Maximum requests in flight on one connection.
-const IN_FLIGHT_MAX: usize = 512;
+const MAX_IN_FLIGHT: usize = 512;
 /// Maximum bytes of requests in flight, unless a single one is larger.
-const OCTETS_MAX: usize = 16 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// Capacity of the snapshot queues: a sender's chunks in flight, plus its begin and end messages.
-const SNAPSHOT_QUEUE: usize = PARTS_IN_FLIGHT_MAX + 4;
+const SNAPSHOT_QUEUE_CAPACITY: usize = MAX_CHUNKS_IN_FLIGHT + 4;
 /// Timeout for writing responses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for the first request. A server connects only when it has one to send.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout for peers outside the cluster. Members' connections stay open, because closing one
 /// just as it is used could lose a client's command.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A request in flight. Resolves to the request's size and its numbered response.
-type UnderWay = Pin<Box<dyn Future<Output = (usize, Envelope<Response>)> + Send>>;
+type InFlightRequest = Pin<Box<dyn Future<Output = (usize, Envelope<Response>)> + Send>>;
 
 /// An inbound connection from another server.
 pub(super) struct Connection {
-    answers: Arc<dyn Answers>,
-    counts: Counts,
-    guest: Guest,
-    under_way: FuturesUnordered<UnderWay>,
-    octets: usize,
+    service: Arc<dyn PeerService>,
+    metrics: NetworkMetrics,
+    peer: InboundPeer,
+    in_flight: FuturesUnordered<InFlightRequest>,
+    in_flight_bytes: usize,
     /// The number of unanswered snapshot messages.
-    parts: usize,
+    pending_chunks: usize,
     /// Whether any request other than a ping has arrived.
-    asked: bool,
+    has_requested: bool,
     /// When the connection counts as idle.
-    until: Instant,
-    snapshots: mpsc::Sender<Envelope<Request>>,
-    received: mpsc::Receiver<Envelope<Response>>,
+    idle_deadline: Instant,
+    snapshot_requests: mpsc::Sender<Envelope<Request>>,
+    snapshot_responses: mpsc::Receiver<Envelope<Response>>,
     /// Encoded responses waiting to be written.
     out: Vec<u8>,
 }
 
 impl Connection {
     pub(super) fn new(
-        guest: Guest,
-        answers: &Arc<dyn Answers>,
-        counts: &Counts,
+        peer: InboundPeer,
+        service: &Arc<dyn PeerService>,
+        metrics: &NetworkMetrics,
         tasks: &Tasks,
     ) -> Self {
-        let (snapshots, requests) = mpsc::channel(SNAPSHOT_QUEUE);
-        let (responses, received) = mpsc::channel(SNAPSHOT_QUEUE);
-        if guest.purpose == Purpose::Snapshot {
-            let parts = Receiver {
-                answers: Arc::clone(answers),
-                from: guest.from,
-                joining: guest.joining,
+        let (snapshot_requests, requests) = mpsc::channel(SNAPSHOT_QUEUE_CAPACITY);
+        let (responses, snapshot_responses) = mpsc::channel(SNAPSHOT_QUEUE_CAPACITY);
+        if peer.purpose == Purpose::Snapshot {
+            let receiver = SnapshotReceiver {
+                service: Arc::clone(service),
+                from: peer.from,
+                joining: peer.joining,
             };
-            tasks.spawn(parts.receive(requests, responses));
+            tasks.spawn(receiver.run(requests, responses));
         }
         Self {
-            answers: Arc::clone(answers),
-            counts: counts.clone(),
-            guest,
-            under_way: FuturesUnordered::new(),
-            octets: 0,
-            parts: 0,
-            asked: false,
-            until: clock::now() + FIRST_TIMEOUT,
-            snapshots,
-            received,
+            service: Arc::clone(service),
+            metrics: metrics.clone(),
+            peer,
+            in_flight: FuturesUnordered::new(),
+            in_flight_bytes: 0,
+            pending_chunks: 0,
+            has_requested: false,
+            idle_deadline: clock::now() + FIRST_REQUEST_TIMEOUT,
+            snapshot_requests,
+            snapshot_responses,
             out: Vec::new(),
         }
     }
@@ -103,87 +105,93 @@ impl Connection {
     /// of a message. Any other kind: the connection broke.
     pub(super) async fn serve(
         mut self,
-        mut reading: LinkReader,
-        mut writing: LinkWriter,
+        mut reader: LinkReader,
+        mut writer: LinkWriter,
     ) -> io::Result<()> {
-        let snapshots = self.guest.purpose == Purpose::Snapshot;
+        let snapshots = self.peer.purpose == Purpose::Snapshot;
         loop {
-            let has_room = self.under_way.len() < IN_FLIGHT_MAX && self.octets < OCTETS_MAX;
-            let idle = self.under_way.is_empty() && self.parts == 0 && !reading.is_amid();
+            let has_capacity =
+                self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES;
+            let idle = self.in_flight.is_empty()
+                && self.pending_chunks == 0
+                && !reader.has_partial_frame();
             let paused = clock::now();
             tokio::select! {
-                frame = reading.next(), if has_room => {
+                frame = reader.next_frame(), if has_capacity => {
                     let Some(frame) = frame? else {
                         return Ok(());
                     };
-                    let Envelope { number, body } = message::read::<Envelope<Request>>(&frame)?;
-                    self.counts.received(body.as_str(), frame.len());
-                    self.begin(number, body, frame.len())?;
+                    let Envelope { number, body } = message::decode::<Envelope<Request>>(&frame)?;
+                    self.metrics.record_received(body.as_str(), frame.len());
+                    self.start_request(number, body, frame.len())?;
                 }
-                Some(done) = self.under_way.next(), if !self.under_way.is_empty() => {
-                    self.finish(done)?;
+                Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    self.finish_request(done)?;
                 }
-                received = self.received.recv(), if snapshots => {
+                received = self.snapshot_responses.recv(), if snapshots => {
                     let received = received.ok_or(io::ErrorKind::BrokenPipe)?;
-                    self.parts = self.parts.saturating_sub(1);
-                    message::put(&mut self.out, &received)?;
+                    self.pending_chunks = self.pending_chunks.saturating_sub(1);
+                    message::encode_into(&mut self.out, &received)?;
                 }
-                () = sleep_until(self.until), if idle => self.idle()?,
+                () = sleep_until(self.idle_deadline), if idle => self.on_idle()?,
             }
-            while let Some(Some(done)) = self.under_way.next().now_or_never() {
-                self.finish(done)?;
+            while let Some(Some(done)) = self.in_flight.next().now_or_never() {
+                self.finish_request(done)?;
             }
             // Time in which we were not reading must not count against the peer's deadline.
-            if !has_room {
-                reading.pause(clock::now().saturating_duration_since(paused));
+            if !has_capacity {
+                reader.extend_deadline(clock::now().saturating_duration_since(paused));
             }
             let paused = clock::now();
-            self.write(&mut writing).await?;
-            reading.pause(clock::now().saturating_duration_since(paused));
+            self.flush_responses(&mut writer).await?;
+            reader.extend_deadline(clock::now().saturating_duration_since(paused));
         }
     }
 
-    fn begin(&mut self, number: u64, request: Request, octets: usize) -> io::Result<()> {
+    fn start_request(&mut self, number: u64, request: Request, bytes: usize) -> io::Result<()> {
         if let Request::Ping = request {
             // Pings do not count as activity, so a peer that only pings is still idle.
-            if clock::now() >= self.until && self.under_way.is_empty() && self.parts == 0 {
-                self.idle()?;
+            if clock::now() >= self.idle_deadline
+                && self.in_flight.is_empty()
+                && self.pending_chunks == 0
+            {
+                self.on_idle()?;
             }
             let body = Response::Pong;
-            return message::put(&mut self.out, &Envelope { number, body });
+            return message::encode_into(&mut self.out, &Envelope { number, body });
         }
-        (self.asked, self.until) = (true, clock::now() + IDLE_TIMEOUT);
-        let Guest { purpose, from, .. } = self.guest;
-        check(purpose, from, &*self.answers, &request)?;
-        if let Err(text) = self.permit(&request)? {
-            let body = Response::Failed(text);
-            return message::put(&mut self.out, &Envelope { number, body });
+        (self.has_requested, self.idle_deadline) = (true, clock::now() + IDLE_TIMEOUT);
+        let InboundPeer { purpose, from, .. } = self.peer;
+        validate_request(purpose, from, &*self.service, &request)?;
+        if let Err(reason) = self.check_permitted(&request)? {
+            let body = Response::Failed(reason);
+            return message::encode_into(&mut self.out, &Envelope { number, body });
         }
-        if self.guest.purpose == Purpose::Snapshot {
+        if self.peer.purpose == Purpose::Snapshot {
             let body = request;
-            self.parts += 1;
-            let queued = self.snapshots.try_send(Envelope { number, body });
+            self.pending_chunks += 1;
+            let queued = self.snapshot_requests.try_send(Envelope { number, body });
             return queued
-                .map_err(|_| invalid("more parts of a snapshot than may be on their way"));
+                .map_err(|_| invalid_data("more parts of a snapshot than may be on their way"));
         }
-        let (answers, joining) = (Arc::clone(&self.answers), self.guest.joining);
-        let mut under_way: UnderWay = Box::pin(async move {
-            let mut body = answer(&*answers, request)
+        let (service, joining) = (Arc::clone(&self.service), self.peer.joining);
+        let mut in_flight: InFlightRequest = Box::pin(async move {
+            let mut body = dispatch(&*service, request)
                 .await
-                .unwrap_or_else(|NodeFailure(text)| Response::Failed(text));
-            if let Some(cluster) = joining.filter(|_| is_taken(&body))
-                && answers.is_initialized()
-                && let Err(NodeFailure(text)) = answers.enter(cluster).await
+                .unwrap_or_else(|NodeFailure(reason)| Response::Failed(reason));
+            if let Some(cluster) = joining.filter(|_| is_append_success(&body))
+                && service.is_initialized()
+                && let Err(NodeFailure(reason)) = service.join_cluster(cluster).await
             {
-                body = Response::Failed(text);
+                body = Response::Failed(reason);
             }
-            (octets, Envelope { number, body })
+            (bytes, Envelope { number, body })
         });
-        self.octets += octets;
+        self.in_flight_bytes += bytes;
         // Poll once now to pass it to the node, since `FuturesUnordered` does not poll in order.
-        match (&mut under_way).now_or_never() {
-            Some(done) => self.finish(done)?,
-            None => self.under_way.push(under_way),
+        match (&mut in_flight).now_or_never() {
+            Some(done) => self.finish_request(done)?,
+            None => self.in_flight.push(in_flight),
         }
         Ok(())
     }
@@ -193,20 +201,26 @@ impl Connection {
     ///
     /// # Errors
     /// `InvalidData`: the sender is now in a different cluster, or sent an undecodable command.
-    fn permit(&mut self, request: &Request) -> io::Result<Result<(), String>> {
+    fn check_permitted(&mut self, request: &Request) -> io::Result<Result<(), String>> {
         if let Request::Propose(commands) = request {
             return validate_commands(commands);
         }
-        let Some(theirs) = self.guest.joining else {
+        let Some(theirs) = self.peer.joining else {
             return Ok(Ok(()));
         };
-        match self.answers.cluster() {
-            Some(ours) if ours == theirs => self.guest.joining = None,
-            Some(_) => return Err(invalid("this server has entered another cluster")),
+        match self.service.cluster_id() {
+            Some(ours) if ours == theirs => self.peer.joining = None,
+            Some(_) => return Err(invalid_data("this server has entered another cluster")),
             None => {}
         }
-        let votes = matches!(request, Request::Vote { before: false, .. });
-        if votes && self.guest.joining.is_some() && !self.guest.courted.court(theirs) {
+        let votes = matches!(
+            request,
+            Request::Vote {
+                pre_vote: false,
+                ..
+            }
+        );
+        if votes && self.peer.joining.is_some() && !self.peer.voted_cluster.try_bind(theirs) {
             return Ok(Err(
                 "this server has just voted in another cluster".to_owned()
             ));
@@ -215,55 +229,59 @@ impl Connection {
     }
 
     /// Handles the idle deadline: extends it for a cluster member, and fails for any other peer.
-    fn idle(&mut self) -> io::Result<()> {
-        if self.asked && self.answers.is_member(self.guest.address) {
-            self.until = clock::now() + IDLE_TIMEOUT;
+    fn on_idle(&mut self) -> io::Result<()> {
+        if self.has_requested && self.service.is_member(self.peer.address) {
+            self.idle_deadline = clock::now() + IDLE_TIMEOUT;
             return Ok(());
         }
-        let text = if self.asked {
+        let reason = if self.has_requested {
             format!("no request within {IDLE_TIMEOUT:?}")
         } else {
-            format!("no request followed the handshake within {FIRST_TIMEOUT:?}")
+            format!("no request followed the handshake within {FIRST_REQUEST_TIMEOUT:?}")
         };
-        Err(io::Error::new(io::ErrorKind::TimedOut, text))
+        Err(io::Error::new(io::ErrorKind::TimedOut, reason))
     }
 
-    fn finish(&mut self, (octets, response): (usize, Envelope<Response>)) -> io::Result<()> {
-        self.octets = self.octets.saturating_sub(octets);
-        message::put(&mut self.out, &response)
+    fn finish_request(&mut self, (bytes, response): (usize, Envelope<Response>)) -> io::Result<()> {
+        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
+        message::encode_into(&mut self.out, &response)
     }
 
-    async fn write(&mut self, writing: &mut LinkWriter) -> io::Result<()> {
+    async fn flush_responses(&mut self, writer: &mut LinkWriter) -> io::Result<()> {
         if self.out.is_empty() {
             return Ok(());
         }
-        timeout(WRITE_TIMEOUT, write_now(writing, &self.out)).await??;
+        timeout(WRITE_TIMEOUT, write_and_flush(writer, &self.out)).await??;
         self.out.clear();
         Ok(())
     }
 }
 
 /// Returns whether entries were accepted, which shows that their sender is the leader.
-fn is_taken(response: &Response) -> bool {
+fn is_append_success(response: &Response) -> bool {
     use openraft::raft::AppendEntriesResponse::{PartialSuccess, Success};
     matches!(response, Response::Append(Success | PartialSuccess(_)))
 }
 
-async fn answer(answers: &dyn Answers, request: Request) -> Result<Response, NodeFailure> {
+async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Response, NodeFailure> {
     Ok(match request {
-        Request::Append(request) => Response::Append(answers.append(request).await?),
-        Request::Vote { request, before } => Response::Vote(answers.vote(request, before).await?),
-        Request::Transfer(request) => Response::Transfer(answers.transfer(request).await?),
+        Request::Append(request) => Response::Append(service.append(request).await?),
+        Request::Vote { request, pre_vote } => {
+            Response::Vote(service.vote(request, pre_vote).await?)
+        }
+        Request::Transfer(request) => {
+            Response::Transfer(service.transfer_leadership(request).await?)
+        }
         Request::Propose(commands) => {
             let commands = commands.into_iter().map(|command| command.0).collect();
-            let results = answers.propose(commands).await.into_iter();
+            let results = service.propose(commands).await.into_iter();
             Response::Propose(results.map(|result| result.map(Into::into)).collect())
         }
         Request::ReadIndex(consistency) => {
-            Response::ReadIndex(answers.read_index(consistency).await.map(|index| index.0))
+            Response::ReadIndex(service.read_index(consistency).await.map(|index| index.0))
         }
         Request::Ping => Response::Pong,
-        Request::SnapshotBegin | Request::SnapshotPart(_) | Request::SnapshotEnd { .. } => {
+        Request::SnapshotBegin | Request::SnapshotChunk(_) | Request::SnapshotEnd { .. } => {
             Response::Failed("snapshots have connections of their own".to_owned())
         }
     })

@@ -5,21 +5,21 @@ use openraft::errors::{NetworkError, RPCError, Unreachable};
 use super::message::Response;
 use crate::types::Types;
 
-pub(super) type Failure = RPCError<Types>;
+pub(super) type RpcFailure = RPCError<Types>;
 
-pub(super) fn unreachable(error: impl std::fmt::Display) -> Failure {
+pub(super) fn unreachable_error(error: impl std::fmt::Display) -> RpcFailure {
     RPCError::Unreachable(Unreachable::from_string(error.to_string()))
 }
 
-pub(super) fn unexpected(response: &Response) -> Failure {
+pub(super) fn unexpected_response(response: &Response) -> RpcFailure {
     match response {
-        Response::Failed(text) => unreachable(text),
-        _ => broken("the response does not match the request"),
+        Response::Failed(text) => unreachable_error(text),
+        _ => network_error("the response does not match the request"),
     }
 }
 
 /// Returns a network error. openraft retries immediately after one, and backs off if it then cannot
 /// connect.
-pub(super) fn broken(error: impl std::fmt::Display) -> Failure {
+pub(super) fn network_error(error: impl std::fmt::Display) -> RpcFailure {
     RPCError::Network(NetworkError::from_string(error.to_string()))
 }

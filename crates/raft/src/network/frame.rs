@@ -11,32 +11,32 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
 use herald_base::clock;
-use herald_base::conn_limit::shares::{Reservation, Share, Shares};
+use herald_base::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
 /// Maximum size of a message: the largest command plus its envelope.
-pub(super) const FRAME_OCTETS_MAX: usize = (8 << 20) + (64 << 10);
+pub(super) const MAX_FRAME_BYTES: usize = (8 << 20) + (64 << 10);
 /// Maximum size of a handshake message.
-pub(super) const HELLO_OCTETS_MAX: usize = 1 << 10;
+pub(super) const MAX_HELLO_BYTES: usize = 1 << 10;
 /// Base timeout for receiving a whole message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum transfer rate. Large messages get extra time at this rate.
-const OCTETS_PER_SECOND_MIN: u64 = 128 << 10;
+const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 /// Size of the length prefix.
-const PREFIX: usize = 4;
+const PREFIX_BYTES: usize = 4;
 /// Minimum free buffer space for each read.
-const ROOM: usize = 16 << 10;
+const READ_RESERVE_BYTES: usize = 16 << 10;
 /// The unit of the memory quota for non-members. Smaller amounts are not counted.
-const CHUNK: usize = 64 << 10;
+const QUOTA_UNIT: usize = 64 << 10;
 /// Maximum bytes of partial messages from peers outside the cluster.
-const STRANGERS_OCTETS_MAX: usize = 256 << 20;
+const MAX_NON_MEMBER_MEMORY: usize = 256 << 20;
 /// The same limit per address.
-const STRANGERS_OF_ADDRESS_OCTETS_MAX: usize = 64 << 20;
+const MAX_NON_MEMBER_MEMORY_PER_ADDRESS: usize = 64 << 20;
 
 /// Creates the memory quota for partial messages from non-members.
-pub(super) fn strangers_room() -> Shares {
-    Shares::new(
-        STRANGERS_OCTETS_MAX / CHUNK,
-        STRANGERS_OF_ADDRESS_OCTETS_MAX / CHUNK,
+pub(super) fn non_member_quota() -> QuotaPool {
+    QuotaPool::new(
+        MAX_NON_MEMBER_MEMORY / QUOTA_UNIT,
+        MAX_NON_MEMBER_MEMORY_PER_ADDRESS / QUOTA_UNIT,
     )
 }
 
@@ -44,37 +44,37 @@ pub(super) fn strangers_room() -> Shares {
 #[derive(Debug)]
 pub(super) struct FrameReader<R> {
     inner: R,
-    kept: BytesMut,
+    buffer: BytesMut,
     /// Maximum accepted size of a message.
-    pub(super) octets_max: usize,
+    pub(super) max_bytes: usize,
     /// When the current message started to arrive, advanced by any time that reading was paused.
-    began: Option<Instant>,
+    started: Option<Instant>,
     /// The quota for partial messages; `None` for members of the cluster.
-    pub(super) share: Option<Share>,
-    held: Option<Reservation>,
+    pub(super) quota: Option<Quota>,
+    reservation: Option<Reservation>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Creates a reader with the given maximum message size.
-    pub(super) fn new(inner: R, octets_max: usize) -> Self {
+    pub(super) fn new(inner: R, max_bytes: usize) -> Self {
         Self {
             inner,
-            kept: BytesMut::new(),
-            octets_max,
-            began: None,
-            share: None,
-            held: None,
+            buffer: BytesMut::new(),
+            max_bytes,
+            started: None,
+            quota: None,
+            reservation: None,
         }
     }
 
     /// Extends the deadline by the time for which this side did not read.
-    pub(super) fn pause(&mut self, paused: Duration) {
-        self.began = self.began.map(|began| began + paused);
+    pub(super) fn extend_deadline(&mut self, paused: Duration) {
+        self.started = self.started.map(|started| started + paused);
     }
 
     /// Returns whether part of a message is buffered.
-    pub(super) fn is_amid(&self) -> bool {
-        !self.kept.is_empty()
+    pub(super) fn has_partial_frame(&self) -> bool {
+        !self.buffer.is_empty()
     }
 
     /// Reads the next message. Returns `None` if the connection closes between messages.
@@ -84,22 +84,22 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// `InvalidData`: the message is too large. `TimedOut`: it did not arrive in time.
     /// `QuotaExceeded`: non-members have too many partial messages. Any other kind: the connection
     /// broke.
-    pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
+    pub(super) async fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            if let Some(frame) = self.take()? {
-                (self.began, self.held) = (None, None);
+            if let Some(frame) = self.take_frame()? {
+                (self.started, self.reservation) = (None, None);
                 return Ok(Some(frame));
             }
-            self.hold()?;
+            self.charge_quota()?;
             let deadline = self.deadline();
-            self.kept.reserve(ROOM);
-            let read = self.inner.read_buf(&mut self.kept);
+            self.buffer.reserve(READ_RESERVE_BYTES);
+            let read = self.inner.read_buf(&mut self.buffer);
             let read = match deadline {
                 Some(deadline) => timeout_at(deadline, read).await?,
                 None => read.await,
             };
             if read? == 0 {
-                let whole = self.kept.is_empty().then_some(None);
+                let whole = self.buffer.is_empty().then_some(None);
                 return whole.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -108,23 +108,23 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns the deadline for the current message. It covers the whole message, so trickling
     /// bytes does not extend it.
     fn deadline(&mut self) -> Option<Instant> {
-        if !self.is_amid() {
+        if !self.has_partial_frame() {
             return None;
         }
-        let began = *self.began.get_or_insert_with(clock::now);
-        let announced = self.kept.first_chunk::<PREFIX>();
+        let started = *self.started.get_or_insert_with(clock::now);
+        let announced = self.buffer.first_chunk::<PREFIX_BYTES>();
         let announced = announced.map_or(0, |prefix| u32::from_be_bytes(*prefix));
-        let slack = Duration::from_secs(u64::from(announced) / OCTETS_PER_SECOND_MIN);
-        Some(began + MESSAGE_TIMEOUT + slack)
+        let slack = Duration::from_secs(u64::from(announced) / MIN_BYTES_PER_SECOND);
+        Some(started + MESSAGE_TIMEOUT + slack)
     }
 
     /// Charges the buffered bytes to the quota.
-    fn hold(&mut self) -> io::Result<()> {
-        let Some(share) = &self.share else {
+    fn charge_quota(&mut self) -> io::Result<()> {
+        let Some(quota) = &self.quota else {
             return Ok(());
         };
-        let held = self.held.as_ref().map_or(0, Reservation::units);
-        let more = (self.kept.len() / CHUNK).saturating_sub(held);
+        let held = self.reservation.as_ref().map_or(0, Reservation::units);
+        let more = (self.buffer.len() / QUOTA_UNIT).saturating_sub(held);
         if more == 0 {
             return Ok(());
         }
@@ -134,29 +134,29 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 "too many buffered bytes from peers outside the cluster",
             )
         };
-        let more = share.try_hold(more).ok_or_else(full)?;
-        match &mut self.held {
+        let more = quota.try_reserve(more).ok_or_else(full)?;
+        match &mut self.reservation {
             Some(held) => held.merge(more),
-            None => self.held = Some(more),
+            None => self.reservation = Some(more),
         }
         Ok(())
     }
 
     /// Removes a complete message from the buffer, if there is one.
-    fn take(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(prefix) = self.kept.first_chunk::<PREFIX>() else {
+    fn take_frame(&mut self) -> io::Result<Option<Bytes>> {
+        let Some(prefix) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
         let announced = u32::from_be_bytes(*prefix);
-        let octets = usize::try_from(announced).unwrap_or(usize::MAX);
-        if octets > self.octets_max {
-            return Err(too_long(octets, self.octets_max));
+        let bytes = usize::try_from(announced).unwrap_or(usize::MAX);
+        if bytes > self.max_bytes {
+            return Err(too_long(bytes, self.max_bytes));
         }
-        if self.kept.len() - PREFIX < octets {
+        if self.buffer.len() - PREFIX_BYTES < bytes {
             return Ok(None);
         }
-        let mut frame = self.kept.split_to(PREFIX + octets);
-        Ok(Some(frame.split_off(PREFIX).freeze()))
+        let mut frame = self.buffer.split_to(PREFIX_BYTES + bytes);
+        Ok(Some(frame.split_off(PREFIX_BYTES).freeze()))
     }
 }
 
@@ -164,30 +164,30 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 ///
 /// # Errors
 /// `write` failed, or the message is too large. In the latter case `out` is unchanged.
-pub(super) fn put(
+pub(super) fn append_frame(
     out: &mut Vec<u8>,
     write: impl FnOnce(Vec<u8>) -> io::Result<Vec<u8>>,
 ) -> io::Result<()> {
     let start = out.len();
     let mut whole = std::mem::take(out);
-    whole.extend_from_slice(&[0; PREFIX]);
+    whole.extend_from_slice(&[0; PREFIX_BYTES]);
     let mut written = write(whole)?;
-    let octets = written.len() - start - PREFIX;
-    let fits = u32::try_from(octets)
+    let bytes = written.len() - start - PREFIX_BYTES;
+    let fits = u32::try_from(bytes)
         .ok()
-        .filter(|_| octets <= FRAME_OCTETS_MAX);
+        .filter(|_| bytes <= MAX_FRAME_BYTES);
     let Some(length) = fits else {
         written.truncate(start);
         *out = written;
-        return Err(too_long(octets, FRAME_OCTETS_MAX));
+        return Err(too_long(bytes, MAX_FRAME_BYTES));
     };
-    written[start..start + PREFIX].copy_from_slice(&length.to_be_bytes());
+    written[start..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     *out = written;
     Ok(())
 }
 
-fn too_long(octets: usize, limit: usize) -> io::Error {
-    let text = format!("a message of {octets} octets, at most {limit} are allowed");
+fn too_long(bytes: usize, limit: usize) -> io::Error {
+    let text = format!("a message of {bytes} octets, at most {limit} are allowed");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
@@ -197,45 +197,45 @@ mod tests {
 
     use super::*;
 
-    fn reader(octets: &[u8]) -> FrameReader<&[u8]> {
-        FrameReader::new(octets, 10)
+    fn reader(bytes: &[u8]) -> FrameReader<&[u8]> {
+        FrameReader::new(bytes, 10)
     }
 
     #[tokio::test]
-    async fn messages_come_one_by_one() {
+    async fn frames_are_read_one_at_a_time() {
         let mut out = Vec::new();
         for body in [&b"one"[..], b"", b"three"] {
             let write = |mut out: Vec<u8>| {
                 out.extend_from_slice(body);
                 Ok(out)
             };
-            put(&mut out, write).unwrap();
+            append_frame(&mut out, write).unwrap();
         }
         let mut reader = reader(&out);
-        assert_eq!(reader.next().await.unwrap().unwrap(), "one");
-        assert_eq!(reader.next().await.unwrap().unwrap(), "");
-        assert!(reader.is_amid());
-        assert_eq!(reader.next().await.unwrap().unwrap(), "three");
-        assert!(!reader.is_amid());
-        assert_eq!(reader.next().await.unwrap(), None);
+        assert_eq!(reader.next_frame().await.unwrap().unwrap(), "one");
+        assert_eq!(reader.next_frame().await.unwrap().unwrap(), "");
+        assert!(reader.has_partial_frame());
+        assert_eq!(reader.next_frame().await.unwrap().unwrap(), "three");
+        assert!(!reader.has_partial_frame());
+        assert_eq!(reader.next_frame().await.unwrap(), None);
     }
 
     #[tokio::test]
-    async fn a_huge_length_takes_no_memory() {
-        let mut huge = FrameReader::new(&[0xff, 0xff, 0xff, 0xff][..], FRAME_OCTETS_MAX);
-        let error = huge.next().await.unwrap_err();
+    async fn huge_announced_length_allocates_nothing() {
+        let mut huge = FrameReader::new(&[0xff, 0xff, 0xff, 0xff][..], MAX_FRAME_BYTES);
+        let error = huge.next_frame().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-        let announced = u32::try_from(FRAME_OCTETS_MAX).unwrap().to_be_bytes();
-        let mut greatest = FrameReader::new(&announced[..], FRAME_OCTETS_MAX);
-        let error = greatest.next().await.unwrap_err();
+        let announced = u32::try_from(MAX_FRAME_BYTES).unwrap().to_be_bytes();
+        let mut greatest = FrameReader::new(&announced[..], MAX_FRAME_BYTES);
+        let error = greatest.next_frame().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
-        assert!(greatest.kept.capacity() <= 4 * ROOM);
+        assert!(greatest.buffer.capacity() <= 4 * READ_RESERVE_BYTES);
     }
 
     /// Sends `each` bytes of a message per second, and returns when and how the read fails.
-    async fn trickled(announced: u32, each: usize) -> (Duration, io::Error) {
+    async fn read_trickled(announced: u32, each: usize) -> (Duration, io::Error) {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
-        let mut reader = FrameReader::new(ours, FRAME_OCTETS_MAX);
+        let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);
         let trickle = async move {
             theirs.write_all(&announced.to_be_bytes()).await.unwrap();
             loop {
@@ -245,42 +245,45 @@ mod tests {
         };
         let start = clock::now();
         tokio::select! {
-            read = reader.next() => (start.elapsed(), read.unwrap_err()),
+            read = reader.next_frame() => (start.elapsed(), read.unwrap_err()),
             () = trickle => unreachable!("it does not end"),
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_message_that_trickles_is_given_up() {
-        let (took, error) = trickled(1_000, 1).await;
+    async fn trickling_message_times_out() {
+        let (elapsed, error) = read_trickled(1_000, 1).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(took < Duration::from_secs(12), "{took:?}");
+        assert!(elapsed < Duration::from_secs(12), "{elapsed:?}");
         // A large message gets more time.
-        let (took, error) = trickled(8 << 20, 1_000).await;
+        let (elapsed, error) = read_trickled(8 << 20, 1_000).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!((60..80).contains(&took.as_secs()), "{took:?}");
+        assert!((60..80).contains(&elapsed.as_secs()), "{elapsed:?}");
     }
 
     #[tokio::test]
-    async fn strangers_share_what_messages_take() {
-        let room = Shares::new(4, 2);
+    async fn non_members_share_a_memory_quota() {
+        let quotas = QuotaPool::new(4, 2);
         let address = |last: u8| std::net::IpAddr::from([127, 0, 0, last]);
         let begin = async |last: u8, chunks: usize| {
             let (ours, mut theirs) = tokio::io::duplex(1 << 20);
-            let mut reader = FrameReader::new(ours, FRAME_OCTETS_MAX);
-            reader.share = Some(room.of(address(last)));
+            let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);
+            reader.quota = Some(quotas.for_address(address(last)));
             theirs
                 .write_all(&(1_u32 << 20).to_be_bytes())
                 .await
                 .unwrap();
-            theirs.write_all(&vec![0; chunks * CHUNK]).await.unwrap();
+            theirs
+                .write_all(&vec![0; chunks * QUOTA_UNIT])
+                .await
+                .unwrap();
             let pause = tokio::time::sleep(Duration::from_millis(1));
-            let refused = tokio::select! {
+            let rejected = tokio::select! {
                 biased;
-                read = reader.next() => Some(read.unwrap_err().kind()),
+                read = reader.next_frame() => Some(read.unwrap_err().kind()),
                 () = pause => None,
             };
-            (reader, theirs, refused)
+            (reader, theirs, rejected)
         };
         let first = begin(1, 2).await;
         assert_eq!(first.2, None);
@@ -291,13 +294,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_too_long_leaves_nothing_behind() {
+    fn oversized_message_leaves_the_buffer_unchanged() {
         let mut out = b"before".to_vec();
         let write = |mut out: Vec<u8>| {
-            out.resize(out.len() + FRAME_OCTETS_MAX + 1, 0);
+            out.resize(out.len() + MAX_FRAME_BYTES + 1, 0);
             Ok(out)
         };
-        assert!(put(&mut out, write).is_err());
+        assert!(append_frame(&mut out, write).is_err());
         assert_eq!(out, b"before");
     }
 }

@@ -13,7 +13,7 @@ use rand::RngExt;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::Introduction;
+use crate::peer::ServerInfo;
 use crate::types::ServerId;
 
 /// Domain separation from anything else that may one day be signed with the same key.
@@ -32,34 +32,29 @@ impl Challenge {
         Self(rand::rng().random())
     }
 
-    fn message(self, id: ServerId, introduction: &Introduction) -> io::Result<Vec<u8>> {
-        postcard::to_stdvec(&(CONTEXT, self, id, introduction)).map_err(io::Error::other)
+    fn message(self, id: ServerId, info: &ServerInfo) -> io::Result<Vec<u8>> {
+        postcard::to_stdvec(&(CONTEXT, self, id, info)).map_err(io::Error::other)
     }
 
     /// Creates a proof that server `id` knows `cluster` and describes itself in this way.
     ///
     /// # Errors
     /// The message cannot be encoded.
-    pub(super) fn sign(
-        self,
-        cluster: u128,
-        id: ServerId,
-        introduction: &Introduction,
-    ) -> io::Result<Proof> {
-        let tag = hmac::sign(&key(cluster), &self.message(id, introduction)?);
+    pub(super) fn sign(self, cluster: u128, id: ServerId, info: &ServerInfo) -> io::Result<Proof> {
+        let tag = hmac::sign(&key(cluster), &self.message(id, info)?);
         let tag = tag.as_ref().try_into().map_err(io::Error::other)?;
         Ok(Proof(tag))
     }
 
     /// Returns whether `proof` is valid for server `id` in `cluster` with this self-description.
-    pub(super) fn confirms(
+    pub(super) fn verify(
         self,
         proof: &Proof,
         cluster: u128,
         id: ServerId,
-        introduction: &Introduction,
+        info: &ServerInfo,
     ) -> bool {
-        let message = self.message(id, introduction);
+        let message = self.message(id, info);
         message.is_ok_and(|message| hmac::verify(&key(cluster), &message, &proof.0).is_ok())
     }
 }
@@ -74,26 +69,30 @@ mod tests {
     use crate::Peer;
 
     #[test]
-    fn a_proof_holds_for_one_call_one_cluster_one_server_and_what_it_says() {
-        let said = |name: &str, last, leaving| Introduction {
+    fn proof_is_bound_to_challenge_cluster_server_and_info() {
+        let server_info = |name: &str, last, leaving| ServerInfo {
             peer: Peer {
                 name: name.to_owned(),
                 address: ([10, 0, 0, last], 8300).into(),
             },
             leaving,
         };
-        let (challenge, id, own) = (Challenge::random(), ServerId(3), said("s3", 3, false));
+        let (challenge, id, own) = (
+            Challenge::random(),
+            ServerId(3),
+            server_info("s3", 3, false),
+        );
         let proof = challenge.sign(77, id, &own).unwrap();
-        assert!(challenge.confirms(&proof, 77, id, &own));
-        assert!(!Challenge::random().confirms(&proof, 77, id, &own));
-        assert!(!challenge.confirms(&proof, 78, id, &own));
-        assert!(!challenge.confirms(&proof, 77, ServerId(4), &own));
+        assert!(challenge.verify(&proof, 77, id, &own));
+        assert!(!Challenge::random().verify(&proof, 77, id, &own));
+        assert!(!challenge.verify(&proof, 78, id, &own));
+        assert!(!challenge.verify(&proof, 77, ServerId(4), &own));
         for other in [
-            said("s4", 3, false),
-            said("s3", 4, false),
-            said("s3", 3, true),
+            server_info("s4", 3, false),
+            server_info("s3", 4, false),
+            server_info("s3", 3, true),
         ] {
-            assert!(!challenge.confirms(&proof, 77, id, &other), "{other:?}");
+            assert!(!challenge.verify(&proof, 77, id, &other), "{other:?}");
         }
     }
 }

@@ -19,69 +19,69 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
-use herald_rpc::Octets;
+use herald_rpc::IoStream;
 
-use super::check::{TERMS_AHEAD_MAX, within};
-use super::counts::Counts;
 use super::frame::FrameReader;
 use super::message::{self, Envelope, Purpose, Request, Response};
+use super::metrics::NetworkMetrics;
+use super::validate::{MAX_TERMS_AHEAD, check_plausible};
 use crate::lock;
-use crate::peer::AskError;
+use crate::peer::PeerError;
 
 /// Maximum unanswered requests on one connection. Further ones wait.
-const IN_FLIGHT_MAX: usize = 512;
+const MAX_IN_FLIGHT: usize = 512;
 /// Maximum requests queued for writing. Further ones wait.
-const OUTGOING_MAX: usize = 64;
+const MAX_OUTGOING: usize = 64;
 /// Queued frames are coalesced into writes of about this size.
-const WRITE_OCTETS: usize = 256 << 10;
+const WRITE_BATCH_BYTES: usize = 256 << 10;
 /// Timeout for one write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check for a silent server.
-const TICK: Duration = Duration::from_millis(250);
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 /// The request number of pings, whose responses nobody awaits.
-const NOBODY: u64 = 0;
+const PING_NUMBER: u64 = 0;
 
-pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn Octets>>>;
-pub(super) type LinkWriter = WriteHalf<Box<dyn Octets>>;
+pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn IoStream>>>;
+pub(super) type LinkWriter = WriteHalf<Box<dyn IoStream>>;
 
 /// An outbound connection. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct Link {
     shared: Arc<Shared>,
     outgoing: mpsc::Sender<Vec<u8>>,
-    counts: Counts,
+    metrics: NetworkMetrics,
     _open: GaugeGuard,
-    _end: DropGuard,
+    _close_on_drop: DropGuard,
 }
 
 #[derive(Debug)]
 struct Shared {
-    waiting: Mutex<Option<HashMap<u64, PendingCalls>>>,
-    number: AtomicU64,
-    places: Arc<Semaphore>,
+    pending: Mutex<Option<HashMap<u64, PendingCall>>>,
+    next_number: AtomicU64,
+    permits: Arc<Semaphore>,
     closed: CancellationToken,
 }
 
 #[derive(Debug)]
-struct PendingCalls {
-    answer: oneshot::Sender<Response>,
+struct PendingCall {
+    response: oneshot::Sender<Response>,
     /// This server's term when it sent the request.
     term: Option<u64>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A response that has not arrived yet.
 #[derive(Debug)]
-pub(super) struct Answer(oneshot::Receiver<Response>);
+pub(super) struct PendingResponse(oneshot::Receiver<Response>);
 
-impl Answer {
+impl PendingResponse {
     /// Waits for the response. Cancel-safe.
     ///
     /// # Errors
-    /// [`AskError::Unknown`].
-    pub(super) async fn wait(&mut self) -> Result<Response, AskError> {
+    /// [`PeerError::Unknown`].
+    pub(super) async fn wait(&mut self) -> Result<Response, PeerError> {
         let broke =
-            |_| AskError::Unknown("the connection broke before the response arrived".to_owned());
+            |_| PeerError::Unknown("the connection broke before the response arrived".to_owned());
         (&mut self.0).await.map_err(broke)
     }
 }
@@ -92,15 +92,15 @@ impl Link {
         mut reading: LinkReader,
         writing: LinkWriter,
         purpose: Purpose,
-        counts: &Counts,
+        metrics: &NetworkMetrics,
         tasks: &Tasks,
     ) -> Self {
-        reading.octets_max = super::frame::FRAME_OCTETS_MAX;
-        let (outgoing, frames) = mpsc::channel(OUTGOING_MAX);
+        reading.max_bytes = super::frame::MAX_FRAME_BYTES;
+        let (outgoing, frames) = mpsc::channel(MAX_OUTGOING);
         let shared = Arc::new(Shared {
-            waiting: Mutex::new(Some(HashMap::new())),
-            number: AtomicU64::new(NOBODY + 1),
-            places: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            pending: Mutex::new(Some(HashMap::new())),
+            next_number: AtomicU64::new(PING_NUMBER + 1),
+            permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             closed: CancellationToken::new(),
         });
         let pings = outgoing.downgrade();
@@ -108,15 +108,15 @@ impl Link {
         tasks.spawn(async move {
             tokio::select! {
                 () = writer.closed.cancelled() => {}
-                result = write(writing, frames) => drop(result),
+                result = write_loop(writing, frames) => drop(result),
             }
             writer.close();
         });
-        let (reader, violations) = (Arc::clone(&shared), counts.violations.clone());
+        let (reader, violations) = (Arc::clone(&shared), metrics.violations.clone());
         tasks.spawn(async move {
             tokio::select! {
                 () = reader.closed.cancelled() => {}
-                result = reader.read(reading, &pings, silence(purpose)) => {
+                result = reader.read_loop(reading, &pings, silence_timeout(purpose)) => {
                     if let Err(error) = result {
                         if error.kind() == io::ErrorKind::InvalidData {
                             violations.inc();
@@ -128,9 +128,9 @@ impl Link {
             reader.close();
         });
         Self {
-            _open: counts.open(purpose),
-            _end: shared.closed.clone().drop_guard(),
-            counts: counts.clone(),
+            _open: metrics.track_open(purpose),
+            _close_on_drop: shared.closed.clone().drop_guard(),
+            metrics: metrics.clone(),
             shared,
             outgoing,
         }
@@ -144,37 +144,37 @@ impl Link {
     /// Queues a request behind earlier ones. Returns its encoded size and its pending response.
     ///
     /// # Errors
-    /// [`AskError::NotSent`].
-    pub(super) async fn send(&self, body: &Request) -> Result<(usize, Answer), AskError> {
-        let not_sent = |why: &str| AskError::NotSent(format!("nothing was sent: {why}"));
+    /// [`PeerError::NotSent`].
+    pub(super) async fn send(&self, body: &Request) -> Result<(usize, PendingResponse), PeerError> {
+        let not_sent = |reason: &str| PeerError::NotSent(format!("nothing was sent: {reason}"));
         let gone = || not_sent("the connection is gone");
-        let place = Arc::clone(&self.shared.places).acquire_owned().await;
-        let place = place.map_err(|_| gone())?;
-        let number = self.shared.number.fetch_add(1, Ordering::Relaxed);
+        let permit = Arc::clone(&self.shared.permits).acquire_owned().await;
+        let permit = permit.map_err(|_| gone())?;
+        let number = self.shared.next_number.fetch_add(1, Ordering::Relaxed);
         let frame = encode(number, body).map_err(|error| not_sent(&error.to_string()))?;
         // Reserve a slot first, so that no await separates registering the call from queuing it.
-        let room = self.outgoing.reserve().await.map_err(|_| gone())?;
-        let (answer, answered) = oneshot::channel();
-        let waiting = PendingCalls {
-            answer,
+        let slot = self.outgoing.reserve().await.map_err(|_| gone())?;
+        let (sender, receiver) = oneshot::channel();
+        let pending = PendingCall {
+            response: sender,
             term: body.term(),
-            _place: place,
+            _permit: permit,
         };
-        match &mut *lock(&self.shared.waiting) {
-            Some(all) => all.insert(number, waiting),
+        match &mut *lock(&self.shared.pending) {
+            Some(all) => all.insert(number, pending),
             None => return Err(gone()),
         };
-        let octets = frame.len();
-        self.counts.sent(body.as_str(), octets);
-        room.send(frame);
-        Ok((octets, Answer(answered)))
+        let bytes = frame.len();
+        self.metrics.record_sent(body.as_str(), bytes);
+        slot.send(frame);
+        Ok((bytes, PendingResponse(receiver)))
     }
 
     /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// [`AskError`].
-    pub(super) async fn call(&self, body: &Request) -> Result<Response, AskError> {
+    /// [`PeerError`].
+    pub(super) async fn call(&self, body: &Request) -> Result<Response, PeerError> {
         self.send(body).await?.1.wait().await
     }
 }
@@ -182,7 +182,7 @@ impl Link {
 /// Returns how long a server with a pending response may be silent before the connection is
 /// dropped. Heartbeats must resume quickly after a partition heals, so they do not wait for TCP to
 /// retransmit.
-fn silence(purpose: Purpose) -> Duration {
+fn silence_timeout(purpose: Purpose) -> Duration {
     match purpose {
         Purpose::Heartbeats => Duration::from_millis(1_500),
         _ => Duration::from_secs(5),
@@ -190,41 +190,41 @@ fn silence(purpose: Purpose) -> Duration {
 }
 
 fn encode(number: u64, body: &Request) -> io::Result<Vec<u8>> {
-    let mut frame = Vec::with_capacity(body.octets());
-    message::put(&mut frame, &Envelope { number, body })?;
+    let mut frame = Vec::with_capacity(body.approximate_size());
+    message::encode_into(&mut frame, &Envelope { number, body })?;
     Ok(frame)
 }
 
 impl Shared {
-    async fn read(
+    async fn read_loop(
         &self,
         mut reading: LinkReader,
         pings: &mpsc::WeakSender<Vec<u8>>,
-        silence: Duration,
+        max_silence: Duration,
     ) -> io::Result<()> {
-        let mut tick = tokio::time::interval(TICK);
+        let mut tick = tokio::time::interval(LIVENESS_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut heard = clock::now();
+        let mut last_heard = clock::now();
         loop {
             tokio::select! {
-                frame = reading.next() => {
+                frame = reading.next_frame() => {
                     let Some(frame) = frame? else {
                         return Ok(());
                     };
-                    heard = clock::now();
-                    self.answer(message::read(&frame)?)?;
+                    last_heard = clock::now();
+                    self.deliver(message::decode(&frame)?)?;
                 }
                 _ = tick.tick() => {
                     let now = clock::now();
-                    if !self.is_owed() {
-                        heard = now;
+                    if !self.has_pending() {
+                        last_heard = now;
                     }
-                    match now.saturating_duration_since(heard) {
-                        silent if silent >= silence => {
+                    match now.saturating_duration_since(last_heard) {
+                        silent if silent >= max_silence => {
                             let text = format!("no response for {silent:?}");
                             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                         }
-                        silent if silent >= silence / 3 => ping(pings),
+                        silent if silent >= max_silence / 3 => ping(pings),
                         _ => {}
                     }
                 }
@@ -237,22 +237,22 @@ impl Shared {
     /// # Errors
     /// `InvalidData`: the response has an implausible term, which this server would adopt and
     /// persist.
-    fn answer(&self, message: Envelope<Response>) -> io::Result<()> {
-        let mut waiting = lock(&self.waiting);
-        let waiting = waiting.as_mut().and_then(|it| it.remove(&message.number));
-        let Some(waiting) = waiting else {
+    fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
+        let mut pending = lock(&self.pending);
+        let pending = pending.as_mut().and_then(|it| it.remove(&message.number));
+        let Some(pending) = pending else {
             return Ok(());
         };
         if let Some(term) = message.body.term() {
-            within("term", term, waiting.term.unwrap_or(0), TERMS_AHEAD_MAX)?;
+            check_plausible("term", term, pending.term.unwrap_or(0), MAX_TERMS_AHEAD)?;
         }
         // The caller may have been cancelled.
-        drop(waiting.answer.send(message.body));
+        drop(pending.response.send(message.body));
         Ok(())
     }
 
-    fn is_owed(&self) -> bool {
-        lock(&self.waiting)
+    fn has_pending(&self) -> bool {
+        lock(&self.pending)
             .as_ref()
             .is_some_and(|all| !all.is_empty())
     }
@@ -260,32 +260,35 @@ impl Shared {
     /// Fails all waiting callers.
     fn close(&self) {
         self.closed.cancel();
-        self.places.close();
-        drop(lock(&self.waiting).take());
+        self.permits.close();
+        drop(lock(&self.pending).take());
     }
 }
 
 /// Sends a ping, unless the queue is full. A queued request then serves the same purpose.
 fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
-    if let (Some(outgoing), Ok(frame)) = (outgoing.upgrade(), encode(NOBODY, &Request::Ping)) {
+    if let (Some(outgoing), Ok(frame)) = (outgoing.upgrade(), encode(PING_NUMBER, &Request::Ping)) {
         drop(outgoing.try_send(frame));
     }
 }
 
-async fn write(mut writing: LinkWriter, mut frames: mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
-    while let Some(mut octets) = frames.recv().await {
-        while octets.len() < WRITE_OCTETS
+async fn write_loop(
+    mut writing: LinkWriter,
+    mut frames: mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
+    while let Some(mut bytes) = frames.recv().await {
+        while bytes.len() < WRITE_BATCH_BYTES
             && let Ok(more) = frames.try_recv()
         {
-            octets.extend_from_slice(&more);
+            bytes.extend_from_slice(&more);
         }
-        timeout(WRITE_TIMEOUT, write_now(&mut writing, &octets)).await??;
+        timeout(WRITE_TIMEOUT, write_and_flush(&mut writing, &bytes)).await??;
     }
     writing.shutdown().await
 }
 
-/// Writes `octets` and flushes them.
-pub(super) async fn write_now(writing: &mut LinkWriter, octets: &[u8]) -> io::Result<()> {
-    writing.write_all(octets).await?;
+/// Writes `bytes` and flushes them.
+pub(super) async fn write_and_flush(writing: &mut LinkWriter, bytes: &[u8]) -> io::Result<()> {
+    writing.write_all(bytes).await?;
     writing.flush().await
 }

@@ -12,25 +12,25 @@ use strum::IntoStaticStr;
 
 use herald_store as store;
 use herald_store::Outcome;
-use herald_store::catalog::Refusal;
+use herald_store::catalog::CatalogError;
 use herald_types::{Consistency, Index};
 
 use super::identity::{Challenge, Proof};
 use super::{bounded, frame, split};
-use crate::peer::Introduction;
+use crate::peer::ServerInfo;
 use crate::types::{
     AppendRequest, AppendResponse, Proposal, ServerId, SnapshotMeta, SnapshotResponse,
     TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, octet_string,
 };
-use crate::{FreshError, ProposeError};
+use crate::{FreshnessError, ProposeError};
 
 /// The protocol version. A server accepts no other.
 pub(super) const VERSION: u16 = 1;
 
 /// Size of one snapshot chunk.
-pub(super) const PART_OCTETS: usize = 256 << 10;
+pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum snapshot chunks in flight.
-pub(super) const PARTS_IN_FLIGHT_MAX: usize = 8;
+pub(super) const MAX_CHUNKS_IN_FLIGHT: usize = 8;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
@@ -60,7 +60,7 @@ impl Purpose {
 
     /// Returns whether the handshake is the whole exchange. Neither side reveals its cluster id
     /// then.
-    pub(super) fn ends_with_welcome(self) -> bool {
+    pub(super) fn is_handshake_only(self) -> bool {
         matches!(self, Self::Inquiry | Self::Identity(_))
     }
 }
@@ -91,11 +91,11 @@ pub(super) enum Welcome {
         initialized: bool,
     },
     /// The connection is rejected, for this reason.
-    Refused(String),
+    Rejected(String),
     /// The response to [`Purpose::Identity`].
     Identity {
         /// The server's description of itself.
-        introduction: Introduction,
+        info: ServerInfo,
         /// Whether the server has a log.
         initialized: bool,
         /// Proof that the server knows its cluster id; `None` before it has one.
@@ -118,18 +118,21 @@ pub(super) enum Request {
     /// Entries, or a heartbeat.
     Append(#[serde(deserialize_with = "bounded::append")] AppendRequest),
     /// A vote or pre-vote request.
-    Vote { request: VoteRequest, before: bool },
+    Vote {
+        request: VoteRequest,
+        pre_vote: bool,
+    },
     /// A leadership transfer.
     Transfer(TransferRequest),
     /// Starts a snapshot transfer.
     SnapshotBegin,
     /// The next chunk of the snapshot.
-    SnapshotPart(Octets),
+    SnapshotChunk(ByteString),
     /// Completes the snapshot transfer.
     SnapshotEnd {
         vote: Vote,
         meta: SnapshotMeta,
-        octets: u64,
+        bytes: u64,
         checksum: u32,
     },
     /// Commands forwarded by a follower.
@@ -145,23 +148,23 @@ impl Request {
             Self::Ping => "ping",
             Self::Append(request) if request.entries.is_empty() => "heartbeat",
             Self::Append(_) => "append",
-            Self::Vote { before: true, .. } => "pre_vote",
+            Self::Vote { pre_vote: true, .. } => "pre_vote",
             Self::Vote { .. } => "vote",
             Self::Transfer(_) => "transfer",
-            Self::SnapshotBegin | Self::SnapshotPart(_) | Self::SnapshotEnd { .. } => "snapshot",
+            Self::SnapshotBegin | Self::SnapshotChunk(_) | Self::SnapshotEnd { .. } => "snapshot",
             Self::Propose(_) => "propose",
             Self::ReadIndex(_) => "read_index",
         }
     }
 
     /// Returns the approximate encoded size.
-    pub(super) fn octets(&self) -> usize {
-        let around = 128;
-        around
+    pub(super) fn approximate_size(&self) -> usize {
+        let overhead = 128;
+        overhead
             + match self {
-                Self::Append(request) => request.entries.iter().map(split::octets).sum(),
+                Self::Append(request) => request.entries.iter().map(split::entry_size).sum(),
                 Self::Propose(commands) => commands.iter().map(|it| it.0.len() + 8).sum(),
-                Self::SnapshotPart(octets) => octets.0.len(),
+                Self::SnapshotChunk(bytes) => bytes.0.len(),
                 _ => 0,
             }
     }
@@ -175,7 +178,7 @@ impl Request {
             Self::SnapshotEnd { vote, .. } => Some(vote.leader_id.term),
             Self::Ping
             | Self::SnapshotBegin
-            | Self::SnapshotPart(_)
+            | Self::SnapshotChunk(_)
             | Self::Propose(_)
             | Self::ReadIndex(_) => None,
         }
@@ -203,17 +206,17 @@ pub(super) enum Response {
     Vote(VoteResponse),
     Transfer(TransferResponse),
     /// The snapshot's bytes so far have been stored.
-    SnapshotPart,
+    SnapshotAck,
     SnapshotEnd(SnapshotResponse),
     Propose(Vec<Result<WireOutcome, ProposeError>>),
-    ReadIndex(Result<u64, FreshError>),
+    ReadIndex(Result<u64, FreshnessError>),
     /// The server cannot execute the request: it has stopped, or its storage failed.
     Failed(String),
 }
 
 /// Bytes that serialise as one byte string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Octets(#[serde(with = "octet_string")] pub(super) Bytes);
+pub(super) struct ByteString(#[serde(with = "octet_string")] pub(super) Bytes);
 
 /// Fixes the order of the variants of [`Consistency`] on the wire.
 #[derive(Serialize, Deserialize)]
@@ -238,9 +241,9 @@ impl From<Outcome> for WireOutcome {
     fn from(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Applied { index, replies } if replies.is_empty() => Self::Applied(index.0),
-            Outcome::Refused(store::Refusal::Catalog(refusal)) => match refusal {
-                Refusal::MissingService { node } => Self::MissingService { node },
-                Refusal::NodeNameTaken { name, owner } => Self::NodeNameTaken { name, owner },
+            Outcome::Refused(store::StoreError::Catalog(refusal)) => match refusal {
+                CatalogError::MissingService { node } => Self::MissingService { node },
+                CatalogError::NodeNameTaken { name, owner } => Self::NodeNameTaken { name, owner },
             },
             other => Self::Any(other),
         }
@@ -252,10 +255,10 @@ impl From<WireOutcome> for Outcome {
         match outcome {
             WireOutcome::Applied(index) => Self::applied(Index(index)),
             WireOutcome::MissingService { node } => {
-                Self::Refused(Refusal::MissingService { node }.into())
+                Self::Refused(CatalogError::MissingService { node }.into())
             }
             WireOutcome::NodeNameTaken { name, owner } => {
-                Self::Refused(Refusal::NodeNameTaken { name, owner }.into())
+                Self::Refused(CatalogError::NodeNameTaken { name, owner }.into())
             }
             WireOutcome::Any(outcome) => outcome,
         }
@@ -266,8 +269,8 @@ impl From<WireOutcome> for Outcome {
 ///
 /// # Errors
 /// The message is too large.
-pub(super) fn put<T: Serialize>(out: &mut Vec<u8>, message: &T) -> io::Result<()> {
-    frame::put(out, |out| {
+pub(super) fn encode_into<T: Serialize>(out: &mut Vec<u8>, message: &T) -> io::Result<()> {
+    frame::append_frame(out, |out| {
         postcard::to_extend(message, out).map_err(io::Error::other)
     })
 }
@@ -276,11 +279,14 @@ pub(super) fn put<T: Serialize>(out: &mut Vec<u8>, message: &T) -> io::Result<()
 ///
 /// # Errors
 /// The frame is not a valid message, or has trailing bytes.
-pub(super) fn read<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
+pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(frame) {
         Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(invalid(&format!("{} octets follow a message", rest.len()))),
-        Err(error) => Err(invalid(&format!("invalid message: {error}"))),
+        Ok((_, rest)) => Err(invalid_data(&format!(
+            "{} octets follow a message",
+            rest.len()
+        ))),
+        Err(error) => Err(invalid_data(&format!("invalid message: {error}"))),
     }
 }
 
@@ -288,9 +294,9 @@ pub(super) fn read<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
 ///
 /// # Errors
 /// The message is too large.
-pub(super) fn put_first<T: Serialize>(version: u16, message: &T) -> io::Result<Vec<u8>> {
+pub(super) fn encode_handshake<T: Serialize>(version: u16, message: &T) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
-    frame::put(&mut out, |mut out| {
+    frame::append_frame(&mut out, |mut out| {
         out.extend_from_slice(&version.to_be_bytes());
         postcard::to_extend(message, out).map_err(io::Error::other)
     })?;
@@ -299,27 +305,27 @@ pub(super) fn put_first<T: Serialize>(version: u16, message: &T) -> io::Result<V
 
 /// The peer's handshake message, if its version is supported.
 #[derive(Debug)]
-pub(super) enum First<T> {
+pub(super) enum Handshake<T> {
     /// A message of this version.
-    Known(T),
+    Supported(T),
     /// A message of another version, which cannot be decoded.
-    Other(u16),
+    OtherVersion(u16),
 }
 
 /// Decodes the peer's handshake message.
 ///
 /// # Errors
 /// The frame is not a valid handshake.
-pub(super) fn read_first<T: DeserializeOwned>(frame: &[u8]) -> io::Result<First<T>> {
+pub(super) fn decode_handshake<T: DeserializeOwned>(frame: &[u8]) -> io::Result<Handshake<T>> {
     let Some((version, rest)) = frame.split_first_chunk() else {
-        return Err(invalid("a handshake without a version"));
+        return Err(invalid_data("a handshake without a version"));
     };
     match u16::from_be_bytes(*version) {
-        VERSION => read(rest).map(First::Known),
-        other => Ok(First::Other(other)),
+        VERSION => decode(rest).map(Handshake::Supported),
+        other => Ok(Handshake::OtherVersion(other)),
     }
 }
 
-pub(super) fn invalid(text: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text)
+pub(super) fn invalid_data(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }

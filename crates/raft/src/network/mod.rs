@@ -1,7 +1,7 @@
 //! Server-to-server connections on port 8300 (protocol byte 0x48).
 //!
 //! This module owns the wire format, the connections and their limits. The meaning of a message is
-//! up to openraft on the sending side, and to the node behind [`Answers`] on the receiving side.
+//! up to openraft on the sending side, and to the node behind [`PeerService`] on the receiving side.
 //! Entries, heartbeats and votes, snapshots, and followers' requests to the leader use separate
 //! connections, so that none blocks another. The first message in each direction names both servers
 //! and their cluster.
@@ -10,18 +10,17 @@
 //! or a wait without a deadline.
 //! **Invariant**: messages from another cluster or protocol version are never processed.
 
-mod ask;
 mod bounded;
-mod check;
 mod client;
 mod connection;
-mod counts;
 mod failure;
+mod forward;
 mod frame;
-mod guest;
 mod identity;
+mod inbound;
 mod link;
 mod message;
+mod metrics;
 mod receive;
 mod send;
 mod server;
@@ -29,6 +28,7 @@ mod split;
 mod target;
 #[cfg(test)]
 mod tests;
+mod validate;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,33 +41,38 @@ use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 use herald_rpc::ConnectionHandler;
 
-use self::ask::Ask;
 use self::client::Client;
-use self::counts::Counts;
+use self::forward::Forwarder;
 use self::message::Purpose;
+use self::metrics::NetworkMetrics;
 use self::server::Server;
 use self::target::{Dialler, Target};
-use super::Peers;
-use super::peer::Answers;
+use super::AddressHints;
+use super::peer::PeerService;
 use super::types::{Peer, ServerId, Types};
 
 /// Maximum number of heartbeat connections retained between elections.
-const KEPT_MAX: usize = 64;
+const MAX_CACHED_TARGETS: usize = 64;
 
 /// Creates the handler that serves other servers' connections with the given service.
 pub(super) fn handler(
     id: ServerId,
-    answers: Arc<dyn Answers>,
+    service: Arc<dyn PeerService>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Arc<dyn ConnectionHandler> {
-    Arc::new(Server::new(id, answers, Counts::of(metrics), tasks))
+    Arc::new(Server::new(
+        id,
+        service,
+        NetworkMetrics::from_registry(metrics),
+        tasks,
+    ))
 }
 
 /// Creates connections to other servers.
 pub(super) struct Network {
     dialler: Arc<Dialler>,
-    signs: HashMap<ServerId, Arc<Target>>,
+    heartbeat_targets: HashMap<ServerId, Arc<Target>>,
 }
 
 impl Network {
@@ -76,7 +81,7 @@ impl Network {
     pub(super) fn new(
         id: ServerId,
         cluster: watch::Receiver<Option<u128>>,
-        peers: Arc<dyn Peers>,
+        hints: Arc<dyn AddressHints>,
         tls: Option<Tls>,
         metrics: &Metrics,
         tasks: &Tasks,
@@ -84,31 +89,32 @@ impl Network {
         let dialler = Dialler {
             id,
             cluster,
-            peers,
+            hints,
             tls,
-            counts: Counts::of(metrics),
+            metrics: NetworkMetrics::from_registry(metrics),
             tasks: tasks.clone(),
         };
         Self {
             dialler: Arc::new(dialler),
-            signs: HashMap::new(),
+            heartbeat_targets: HashMap::new(),
         }
     }
 
     /// Returns a client for requests to the leader, which has its own connections.
-    pub(super) fn ask(&self) -> Ask {
-        Ask::new(&self.dialler)
+    pub(super) fn peer_client(&self) -> Forwarder {
+        Forwarder::new(&self.dialler)
     }
 
     /// Returns the connection for heartbeats and votes, which outlives elections.
-    fn signs(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
-        if self.signs.len() >= KEPT_MAX {
-            self.signs.retain(|_, target| Arc::strong_count(target) > 1);
+    fn heartbeat_target(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
+        if self.heartbeat_targets.len() >= MAX_CACHED_TARGETS {
+            self.heartbeat_targets
+                .retain(|_, target| Arc::strong_count(target) > 1);
         }
         let dialler = &self.dialler;
         let new = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);
-        let target = self.signs.entry(id).or_insert_with(new);
-        target.set_known(peer.address);
+        let target = self.heartbeat_targets.entry(id).or_insert_with(new);
+        target.set_address(peer.address);
         Arc::clone(target)
     }
 
@@ -123,16 +129,16 @@ impl RaftNetworkFactory<Types> for Network {
     async fn new_client(&mut self, target: ServerId, node: &Peer) -> Client {
         Client {
             append: self.target(target, node, Purpose::Log),
-            signs: self.signs(target, node),
+            heartbeats: self.heartbeat_target(target, node),
             snapshot: self.target(target, node, Purpose::Snapshot),
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: ServerId, node: &Peer) -> Client {
-        let signs = self.signs(target, node);
+        let heartbeats = self.heartbeat_target(target, node);
         Client {
-            append: Arc::clone(&signs),
-            signs,
+            append: Arc::clone(&heartbeats),
+            heartbeats,
             snapshot: self.target(target, node, Purpose::Snapshot),
         }
     }

@@ -11,45 +11,47 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::message::{Envelope, Octets, Request, Response};
-use crate::peer::Answers;
-use crate::snapshots::{Image, PartialSnapshot};
+use super::message::{ByteString, Envelope, Request, Response};
+use crate::peer::PeerService;
+use crate::snapshots::{PartialSnapshot, SnapshotImage};
 use crate::types::{ServerId, SnapshotMeta, Vote};
 
 /// Timeout for the next chunk of a snapshot, since a partial one blocks the receipt of others.
-const PART_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Any failure to receive a snapshot. Its message is sent to the sender.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type ReceiveError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Receives the snapshots sent on one connection.
-pub(super) struct Receiver {
-    pub(super) answers: Arc<dyn Answers>,
+pub(super) struct SnapshotReceiver {
+    pub(super) service: Arc<dyn PeerService>,
     pub(super) from: ServerId,
     /// The cluster that this server joins by installing its first snapshot.
     pub(super) joining: Option<u128>,
 }
 
-impl Receiver {
+impl SnapshotReceiver {
     /// Receives snapshots until the connection closes.
-    pub(super) async fn receive(
+    pub(super) async fn run(
         self,
         mut requests: mpsc::Receiver<Envelope<Request>>,
         responses: mpsc::Sender<Envelope<Response>>,
     ) {
         let mut partial = None;
-        while let Some(Envelope { number, body }) = self.next(&mut requests, &mut partial).await {
+        while let Some(Envelope { number, body }) =
+            self.next_request(&mut requests, &mut partial).await
+        {
             let received = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
-                Request::SnapshotPart(octets) => add(&mut partial, octets).await,
+                Request::SnapshotChunk(bytes) => append_chunk(&mut partial, bytes).await,
                 Request::SnapshotEnd {
                     vote,
                     meta,
-                    octets,
+                    bytes,
                     checksum,
                 } => {
-                    let whole = (octets, checksum);
-                    self.end(partial.take(), vote, meta, whole).await
+                    let expected = (bytes, checksum);
+                    self.finish(partial.take(), vote, meta, expected).await
                 }
                 _ => Err("no part of a snapshot".into()),
             };
@@ -66,74 +68,77 @@ impl Receiver {
     }
 
     /// Returns the next message, discarding a partial snapshot if the wait times out.
-    async fn next(
+    async fn next_request(
         &self,
         requests: &mut mpsc::Receiver<Envelope<Request>>,
-        partial: &mut Option<Partial>,
+        partial: &mut Option<Transfer>,
     ) -> Option<Envelope<Request>> {
         if partial.is_some() {
-            if let Ok(next) = timeout(PART_TIMEOUT, requests.recv()).await {
+            if let Ok(next) = timeout(CHUNK_TIMEOUT, requests.recv()).await {
                 return next;
             }
-            tracing::warn!("the leader's snapshot stalled for {PART_TIMEOUT:?}");
+            tracing::warn!("the leader's snapshot stalled for {CHUNK_TIMEOUT:?}");
             *partial = None;
         }
         requests.recv().await
     }
 
-    fn begin(&self, partial: &mut Option<Partial>) -> Result<Response, Failure> {
+    fn begin(&self, partial: &mut Option<Transfer>) -> Result<Response, ReceiveError> {
         // Drop any abandoned transfer first, to free its slot.
         *partial = None;
-        *partial = Some(Partial {
-            incoming: self.answers.incoming(self.from)?,
-            octets: 0,
+        *partial = Some(Transfer {
+            incoming: self.service.begin_snapshot(self.from)?,
+            bytes: 0,
             checksum: 0,
         });
-        Ok(Response::SnapshotPart)
+        Ok(Response::SnapshotAck)
     }
 
-    async fn end(
+    async fn finish(
         &self,
-        partial: Option<Partial>,
+        partial: Option<Transfer>,
         vote: Vote,
         meta: SnapshotMeta,
-        whole: (u64, u32),
-    ) -> Result<Response, Failure> {
+        expected: (u64, u32),
+    ) -> Result<Response, ReceiveError> {
         let partial = partial.ok_or("an end before the beginning")?;
-        let have = (partial.octets, partial.checksum);
-        if have != whole {
+        let actual = (partial.bytes, partial.checksum);
+        if actual != expected {
             let text = format!(
                 "{} octets with checksum {:08x} came of {} with {:08x}",
-                have.0, have.1, whole.0, whole.1
+                actual.0, actual.1, expected.0, expected.1
             );
             return Err(text.into());
         }
-        let image: Image = spawn_blocking(move || partial.incoming.finish()).await??;
-        let installed = self.answers.install(vote, meta, image).await?;
+        let image: SnapshotImage = spawn_blocking(move || partial.incoming.finish()).await??;
+        let installed = self.service.install_snapshot(vote, meta, image).await?;
         // Join the sender's cluster only if its vote was accepted.
         if let Some(cluster) = self.joining.filter(|_| installed.vote == vote) {
-            self.answers.enter(cluster).await?;
+            self.service.join_cluster(cluster).await?;
         }
         Ok(Response::SnapshotEnd(installed))
     }
 }
 
 /// A snapshot transfer in progress.
-struct Partial {
+struct Transfer {
     incoming: PartialSnapshot,
-    octets: u64,
+    bytes: u64,
     checksum: u32,
 }
 
-async fn add(partial: &mut Option<Partial>, octets: Octets) -> Result<Response, Failure> {
-    let mut taken = partial.take().ok_or("a part before the beginning")?;
+async fn append_chunk(
+    partial: &mut Option<Transfer>,
+    bytes: ByteString,
+) -> Result<Response, ReceiveError> {
+    let mut transfer = partial.take().ok_or("a part before the beginning")?;
     let write = move || {
-        let Octets(octets) = octets;
-        taken.incoming.write_all(&octets)?;
-        taken.octets += octets.len() as u64;
-        taken.checksum = crc32c::crc32c_append(taken.checksum, &octets);
-        io::Result::Ok(taken)
+        let ByteString(bytes) = bytes;
+        transfer.incoming.write_all(&bytes)?;
+        transfer.bytes += bytes.len() as u64;
+        transfer.checksum = crc32c::crc32c_append(transfer.checksum, &bytes);
+        io::Result::Ok(transfer)
     };
     *partial = Some(spawn_blocking(write).await??);
-    Ok(Response::SnapshotPart)
+    Ok(Response::SnapshotAck)
 }

@@ -10,87 +10,94 @@ use openraft::errors::StreamingError;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::failure::{broken, unexpected, unreachable};
-use super::link::{Answer, Link};
-use super::message::{Octets, PART_OCTETS, PARTS_IN_FLIGHT_MAX, Request, Response};
-use crate::snapshots::Image;
+use super::failure::{network_error, unexpected_response, unreachable_error};
+use super::link::{Link, PendingResponse};
+use super::message::{ByteString, MAX_CHUNKS_IN_FLIGHT, Request, Response, SNAPSHOT_CHUNK_BYTES};
+use crate::snapshots::SnapshotImage;
 use crate::types::{SnapshotResponse, Types, Vote};
 
 /// Timeout for the acknowledgement of a chunk.
-const PART_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for installing the complete snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Reader = Box<dyn Read + Send>;
-type Failure = StreamingError<Types>;
+type SendError = StreamingError<Types>;
 
 /// Sends `snapshot` from the start and waits until it is installed.
 ///
 /// # Errors
 /// [`StreamingError`]. The receiver discards what it has.
-pub(super) async fn send_over(
+pub(super) async fn send_snapshot(
     link: &Link,
     vote: Vote,
-    snapshot: SnapshotOf<Types, Image>,
-) -> Result<SnapshotResponse, Failure> {
-    let begun = link.send(&Request::SnapshotBegin).await.map_err(broken)?;
+    snapshot: SnapshotOf<Types, SnapshotImage>,
+) -> Result<SnapshotResponse, SendError> {
+    let begun = link
+        .send(&Request::SnapshotBegin)
+        .await
+        .map_err(network_error)?;
     let mut in_flight = VecDeque::from([begun.1]);
     // If a newer snapshot has replaced this one, openraft retries.
-    let unread = |error| unreachable(format!("cannot read the snapshot: {error}"));
+    let read_error = |error| unreachable_error(format!("cannot read the snapshot: {error}"));
     let open = async { spawn_blocking(move || snapshot.snapshot.open()).await? };
-    let mut reader = open.await.map_err(unread)?;
-    let (mut octets, mut checksum) = (0, 0);
+    let mut reader = open.await.map_err(read_error)?;
+    let (mut bytes, mut checksum) = (0, 0);
     loop {
-        let part;
-        (reader, checksum, part) = read_part(reader, checksum).await.map_err(unread)?;
-        octets += part.len() as u64;
-        if part.is_empty() {
+        let chunk;
+        (reader, checksum, chunk) = read_chunk(reader, checksum).await.map_err(read_error)?;
+        bytes += chunk.len() as u64;
+        if chunk.is_empty() {
             break;
         }
-        let sent = link.send(&Request::SnapshotPart(Octets(part))).await;
-        in_flight.push_back(sent.map_err(broken)?.1);
-        if in_flight.len() >= PARTS_IN_FLIGHT_MAX
+        let sent = link.send(&Request::SnapshotChunk(ByteString(chunk))).await;
+        in_flight.push_back(sent.map_err(network_error)?.1);
+        if in_flight.len() >= MAX_CHUNKS_IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
         {
-            kept(oldest).await?;
+            wait_for_ack(oldest).await?;
         }
     }
-    for part in in_flight {
-        kept(part).await?;
+    for chunk in in_flight {
+        wait_for_ack(chunk).await?;
     }
     let end = Request::SnapshotEnd {
         vote,
         meta: snapshot.meta,
-        octets,
+        bytes,
         checksum,
     };
     let installed = timeout(INSTALL_TIMEOUT, link.call(&end)).await;
-    let installed =
-        installed.map_err(|_| broken("timed out waiting for the snapshot to be installed"))?;
-    match installed.map_err(broken)? {
+    let installed = installed
+        .map_err(|_| network_error("timed out waiting for the snapshot to be installed"))?;
+    match installed.map_err(network_error)? {
         Response::SnapshotEnd(response) => Ok(response),
-        other => Err(unexpected(&other).into()),
+        other => Err(unexpected_response(&other).into()),
     }
 }
 
-async fn kept(mut part: Answer) -> Result<(), Failure> {
-    let answer = timeout(PART_TIMEOUT, part.wait()).await;
-    let answer =
-        answer.map_err(|_| broken("timed out waiting for a snapshot chunk to be stored"))?;
-    match answer.map_err(broken)? {
-        Response::SnapshotPart => Ok(()),
-        other => Err(unexpected(&other).into()),
+async fn wait_for_ack(mut chunk: PendingResponse) -> Result<(), SendError> {
+    let response = timeout(CHUNK_TIMEOUT, chunk.wait()).await;
+    let response = response
+        .map_err(|_| network_error("timed out waiting for a snapshot chunk to be stored"))?;
+    match response.map_err(network_error)? {
+        Response::SnapshotAck => Ok(()),
+        other => Err(unexpected_response(&other).into()),
     }
 }
 
 /// Reads the next chunk on a blocking thread and adds it to `checksum`. An empty chunk marks the
 /// end.
-async fn read_part(mut reader: Reader, checksum: u32) -> io::Result<(Reader, u32, Bytes)> {
+async fn read_chunk(mut reader: Reader, checksum: u32) -> io::Result<(Reader, u32, Bytes)> {
     let read = move || {
-        let mut part = Vec::with_capacity(PART_OCTETS);
-        let limit = PART_OCTETS as u64;
-        reader.by_ref().take(limit).read_to_end(&mut part)?;
-        Ok((reader, crc32c::crc32c_append(checksum, &part), part.into()))
+        let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);
+        let limit = SNAPSHOT_CHUNK_BYTES as u64;
+        reader.by_ref().take(limit).read_to_end(&mut chunk)?;
+        Ok((
+            reader,
+            crc32c::crc32c_append(checksum, &chunk),
+            chunk.into(),
+        ))
     };
     spawn_blocking(read).await?
 }

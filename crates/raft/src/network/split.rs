@@ -2,20 +2,20 @@
 
 use openraft::EntryPayload;
 
-use super::bounded::ENTRIES_MAX;
+use super::bounded::MAX_ENTRIES;
 use crate::types::{AppendRequest, Entry, LogId};
 
 /// Maximum bytes of entries in one request, unless a single entry is larger.
-const ENTRIES_OCTETS: usize = 1 << 20;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Approximate size of an entry without its payload.
-const AROUND: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Approximate size of one server in a membership entry.
-const OF_SERVER: usize = 128;
+const MEMBER_BYTES: usize = 128;
 
 /// Splits a request into one or more consecutive requests of limited size.
 pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
-    let few = request.entries.len() <= ENTRIES_MAX;
-    if few && request.entries.iter().map(octets).sum::<usize>() <= ENTRIES_OCTETS {
+    let few = request.entries.len() <= MAX_ENTRIES;
+    if few && request.entries.iter().map(entry_size).sum::<usize>() <= MAX_REQUEST_BYTES {
         return vec![request];
     }
     let part = |previous: Option<LogId>| AppendRequest {
@@ -27,15 +27,15 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     let mut parts = Vec::new();
     let (mut filling, mut filled) = (part(request.prev_log_id), 0);
     for entry in request.entries {
-        let octets = octets(&entry);
+        let bytes = entry_size(&entry);
         if let Some(last) = filling.entries.last()
-            && (filled + octets > ENTRIES_OCTETS || filling.entries.len() == ENTRIES_MAX)
+            && (filled + bytes > MAX_REQUEST_BYTES || filling.entries.len() == MAX_ENTRIES)
         {
             let next = part(Some(last.log_id));
             parts.push(std::mem::replace(&mut filling, next));
             filled = 0;
         }
-        filled += octets;
+        filled += bytes;
         filling.entries.push(entry);
     }
     parts.push(filling);
@@ -43,17 +43,17 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
 }
 
 /// Returns the approximate encoded size of an entry.
-pub(super) fn octets(entry: &Entry) -> usize {
-    AROUND
+pub(super) fn entry_size(entry: &Entry) -> usize {
+    ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
             EntryPayload::Blank => 0,
             EntryPayload::Normal(command) => command.0.len(),
-            EntryPayload::Membership(servers) => servers.nodes().count() * OF_SERVER,
+            EntryPayload::Membership(servers) => servers.nodes().count() * MEMBER_BYTES,
         }
 }
 
 /// Returns whether the entries' indexes are contiguous from the previous log id.
-pub(super) fn is_in_order(request: &AppendRequest) -> bool {
+pub(super) fn is_contiguous(request: &AppendRequest) -> bool {
     let mut previous = request.prev_log_id.map(|id| id.index);
     request.entries.iter().all(|entry| {
         let index = entry.log_id.index;

@@ -14,16 +14,16 @@ use tokio::time::timeout;
 
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
-use herald_rpc::{dial, octet};
+use herald_rpc::{dial, protocol};
 
-use super::counts::Counts;
-use super::frame::{FrameReader, HELLO_OCTETS_MAX};
+use super::frame::{FrameReader, MAX_HELLO_BYTES};
 use super::identity::Challenge;
-use super::link::{Link, LinkReader, LinkWriter, write_now};
-use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
-use crate::peer::AskError;
+use super::link::{Link, LinkReader, LinkWriter, write_and_flush};
+use super::message::{self, Handshake, Hello, Purpose, VERSION, Welcome};
+use super::metrics::NetworkMetrics;
+use crate::peer::PeerError;
 use crate::types::{ClusterRelation, Identity, ServerId};
-use crate::{Peers, lock};
+use crate::{AddressHints, lock};
 
 /// Timeout for connecting, including TLS. It allows one retransmission of a lost SYN.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,40 +36,43 @@ pub(super) struct Dialler {
     pub(super) id: ServerId,
     /// This server's cluster id.
     pub(super) cluster: watch::Receiver<Option<u128>>,
-    pub(super) peers: Arc<dyn Peers>,
+    pub(super) hints: Arc<dyn AddressHints>,
     pub(super) tls: Option<Tls>,
-    pub(super) counts: Counts,
+    pub(super) metrics: NetworkMetrics,
     pub(super) tasks: Tasks,
 }
 
 /// A connection that has completed the handshake.
-pub(super) struct GreetedConnection {
-    reading: LinkReader,
-    writing: LinkWriter,
+pub(super) struct HandshakenConnection {
+    reader: LinkReader,
+    writer: LinkWriter,
     hello: Hello,
-    welcome: First<Welcome>,
+    welcome: Handshake<Welcome>,
 }
 
 impl Dialler {
     /// Connects and performs the handshake. Also returns whether the server has a log.
     ///
     /// # Errors
-    /// [`AskError::NotSent`].
-    pub(super) async fn meet(
+    /// [`PeerError::NotSent`].
+    pub(super) async fn connect(
         &self,
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<(GreetedConnection, bool), AskError> {
-        let met = self.greet(address, to, purpose).await.and_then(|greeted| {
-            let initialized =
-                accepted(&greeted.welcome, &greeted.hello).map_err(|text| failed(address, text))?;
-            Ok((greeted, initialized))
-        });
-        if met.is_err() {
-            self.counts.dials_failed.inc();
+    ) -> Result<(HandshakenConnection, bool), PeerError> {
+        let connected = self
+            .handshake(address, to, purpose)
+            .await
+            .and_then(|handshaken| {
+                let initialized = check_welcome(&handshaken.welcome, &handshaken.hello)
+                    .map_err(|text| dial_error(address, text))?;
+                Ok((handshaken, initialized))
+            });
+        if connected.is_err() {
+            self.metrics.dials_failed.inc();
         }
-        met
+        connected
     }
 
     /// Requests the identity of the server at `address`, sending it neither this server's cluster
@@ -81,77 +84,77 @@ impl Dialler {
         &self,
         id: ServerId,
         address: SocketAddr,
-    ) -> Result<Identity, AskError> {
+    ) -> Result<Identity, PeerError> {
         let challenge = Challenge::random();
         let purpose = Purpose::Identity(challenge);
-        let greeted = self.greet(address, Some(id), purpose).await?;
-        let (introduction, initialized, proof) = match greeted.welcome {
-            First::Known(Welcome::Identity {
-                introduction,
+        let handshaken = self.handshake(address, Some(id), purpose).await?;
+        let (info, initialized, proof) = match handshaken.welcome {
+            Handshake::Supported(Welcome::Identity {
+                info,
                 initialized,
                 proof,
-            }) => (introduction, initialized, proof),
+            }) => (info, initialized, proof),
             other => {
-                let refused = accepted(&other, &greeted.hello).err();
-                let text = refused.unwrap_or_else(|| "the response has no identity".to_owned());
-                return Err(failed(address, text));
+                let rejected = check_welcome(&other, &handshaken.hello).err();
+                let text = rejected.unwrap_or_else(|| "the response has no identity".to_owned());
+                return Err(dial_error(address, text));
             }
         };
         let ours = *self.cluster.borrow();
         let proven = ours
             .zip(proof.as_ref())
-            .is_some_and(|(ours, proof)| challenge.confirms(proof, ours, id, &introduction));
+            .is_some_and(|(ours, proof)| challenge.verify(proof, ours, id, &info));
         Ok(Identity {
-            standing: match (proven, proof, initialized) {
-                (true, ..) => ClusterRelation::Proven,
-                (false, None, false) => ClusterRelation::Free,
-                _ => ClusterRelation::Foreign,
+            relation: match (proven, proof, initialized) {
+                (true, ..) => ClusterRelation::SameCluster,
+                (false, None, false) => ClusterRelation::NoCluster,
+                _ => ClusterRelation::OtherCluster,
             },
-            leaving: introduction.leaving,
-            peer: introduction.peer,
+            leaving: info.leaving,
+            peer: info.peer,
         })
     }
 
-    async fn greet(
+    async fn handshake(
         &self,
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<GreetedConnection, AskError> {
-        let dialled = dial(address, octet::RAFT, self.tls.as_ref());
+    ) -> Result<HandshakenConnection, PeerError> {
+        let dialled = dial(address, protocol::RAFT, self.tls.as_ref());
         let dialled = timeout(DIAL_TIMEOUT, dialled).await;
         let connection = dialled
-            .map_err(|_| failed(address, format!("no connection within {DIAL_TIMEOUT:?}")))?
-            .map_err(|error| failed(address, error))?;
-        let (reading, mut writing) = tokio::io::split(connection);
-        let mut reading = FrameReader::new(reading, HELLO_OCTETS_MAX);
+            .map_err(|_| dial_error(address, format!("no connection within {DIAL_TIMEOUT:?}")))?
+            .map_err(|error| dial_error(address, error))?;
+        let (reader, mut writer) = tokio::io::split(connection);
+        let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
         let ours = *self.cluster.borrow();
         let hello = Hello {
-            cluster: ours.filter(|_| !purpose.ends_with_welcome()),
+            cluster: ours.filter(|_| !purpose.is_handshake_only()),
             from: self.id,
             to,
             purpose,
         };
         let exchange = async {
-            write_now(&mut writing, &message::put_first(VERSION, &hello)?).await?;
-            let frame = reading.next().await?;
+            write_and_flush(&mut writer, &message::encode_handshake(VERSION, &hello)?).await?;
+            let frame = reader.next_frame().await?;
             let frame = frame.ok_or_else(|| {
-                message::invalid("the server closed the connection during the handshake")
+                message::invalid_data("the server closed the connection during the handshake")
             })?;
-            message::read_first::<Welcome>(&frame)
+            message::decode_handshake::<Welcome>(&frame)
         };
         let first = timeout(WELCOME_TIMEOUT, exchange).await;
         let welcome = first
             .map_err(|_| {
-                failed(
+                dial_error(
                     address,
                     format!("no handshake response within {WELCOME_TIMEOUT:?}"),
                 )
             })?
-            .map_err(|error| failed(address, error))?;
-        Ok(GreetedConnection {
-            reading,
-            writing,
+            .map_err(|error| dial_error(address, error))?;
+        Ok(HandshakenConnection {
+            reader,
+            writer,
             hello,
             welcome,
         })
@@ -160,13 +163,13 @@ impl Dialler {
 
 /// Checks the handshake response. Returns whether the server has a log, or why the handshake
 /// failed.
-fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
+fn check_welcome(first: &Handshake<Welcome>, hello: &Hello) -> Result<bool, String> {
     match first {
-        First::Other(version) => Err(format!(
+        Handshake::OtherVersion(version) => Err(format!(
             "that server speaks version {version} of the Raft messages, this one {VERSION}"
         )),
-        First::Known(Welcome::Refused(reason)) => Err(format!("refused: {reason}")),
-        First::Known(Welcome::Accepted {
+        Handshake::Supported(Welcome::Rejected(reason)) => Err(format!("refused: {reason}")),
+        Handshake::Supported(Welcome::Accepted {
             id,
             cluster,
             initialized,
@@ -177,16 +180,16 @@ fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
             )),
             _ => Ok(*initialized),
         },
-        First::Known(Welcome::Identity { .. }) => {
+        Handshake::Supported(Welcome::Identity { .. }) => {
             Err("the server sent an identity that was not requested".to_owned())
         }
     }
 }
 
-type DialOutcome = Result<Arc<Link>, AskError>;
+type DialOutcome = Result<Arc<Link>, PeerError>;
 
 #[derive(Debug)]
-enum Slot {
+enum LinkState {
     Idle,
     Dialling(watch::Receiver<Option<DialOutcome>>),
     Open(Arc<Link>),
@@ -198,44 +201,44 @@ pub(super) struct Target {
     pub(super) id: ServerId,
     purpose: Purpose,
     /// The server's address according to the log.
-    known: Mutex<SocketAddr>,
-    slot: Mutex<Slot>,
+    logged_address: Mutex<SocketAddr>,
+    state: Mutex<LinkState>,
 }
 
 impl Target {
     pub(super) fn new(
         dialler: &Arc<Dialler>,
         id: ServerId,
-        known: SocketAddr,
+        logged: SocketAddr,
         purpose: Purpose,
     ) -> Arc<Self> {
         Arc::new(Self {
             dialler: Arc::clone(dialler),
             id,
             purpose,
-            known: Mutex::new(known),
-            slot: Mutex::new(Slot::Idle),
+            logged_address: Mutex::new(logged),
+            state: Mutex::new(LinkState::Idle),
         })
     }
 
     /// Updates the server's address from the log.
-    pub(super) fn set_known(&self, address: SocketAddr) {
-        *lock(&self.known) = address;
+    pub(super) fn set_address(&self, address: SocketAddr) {
+        *lock(&self.logged_address) = address;
     }
 
     /// Returns the connection, dialling if there is none.
     ///
     /// # Errors
-    /// [`AskError::NotSent`].
+    /// [`PeerError::NotSent`].
     pub(super) async fn link(self: &Arc<Self>) -> DialOutcome {
         let mut dialling = {
-            let mut slot = lock(&self.slot);
+            let mut slot = lock(&self.state);
             match &*slot {
-                Slot::Open(link) if link.is_open() => return Ok(Arc::clone(link)),
-                Slot::Dialling(dialling) => dialling.clone(),
-                Slot::Idle | Slot::Open(_) => {
+                LinkState::Open(link) if link.is_open() => return Ok(Arc::clone(link)),
+                LinkState::Dialling(dialling) => dialling.clone(),
+                LinkState::Idle | LinkState::Open(_) => {
                     let (done, dialling) = watch::channel(None);
-                    *slot = Slot::Dialling(dialling.clone());
+                    *slot = LinkState::Dialling(dialling.clone());
                     let target = Arc::clone(self);
                     self.dialler
                         .tasks
@@ -244,65 +247,71 @@ impl Target {
                 }
             }
         };
-        let stopped = || AskError::NotSent("this server is shutting down".to_owned());
+        let stopped = || PeerError::NotSent("this server is shutting down".to_owned());
         let dialled = dialling.wait_for(Option::is_some).await;
         let dialled = dialled.map_err(|_| stopped())?.clone();
         dialled.ok_or_else(stopped)?
     }
 
     /// Closes the connection, if there is one, along with its requests in flight.
-    pub(super) fn hang_up(&self) {
-        let mut slot = lock(&self.slot);
-        if let Slot::Open(_) = *slot {
-            *slot = Slot::Idle;
+    pub(super) fn disconnect(&self) {
+        let mut slot = lock(&self.state);
+        if let LinkState::Open(_) = *slot {
+            *slot = LinkState::Idle;
         }
     }
 
     async fn dial(&self, done: &watch::Sender<Option<DialOutcome>>) {
         let dialler = &self.dialler;
-        let met = self.meet().await;
-        let made = met.map(|(met, _)| {
-            let (counts, tasks) = (&dialler.counts, &dialler.tasks);
-            let link = Link::start(met.reading, met.writing, self.purpose, counts, tasks);
+        let connected = self.connect().await;
+        let outcome = connected.map(|(connected, _)| {
+            let (metrics, tasks) = (&dialler.metrics, &dialler.tasks);
+            let link = Link::start(
+                connected.reader,
+                connected.writer,
+                self.purpose,
+                metrics,
+                tasks,
+            );
             Arc::new(link)
         });
-        *lock(&self.slot) = match &made {
-            Ok(link) => Slot::Open(Arc::clone(link)),
-            Err(_) => Slot::Idle,
+        *lock(&self.state) = match &outcome {
+            Ok(link) => LinkState::Open(Arc::clone(link)),
+            Err(_) => LinkState::Idle,
         };
-        done.send_replace(Some(made));
+        done.send_replace(Some(outcome));
     }
 
     /// Connects to the server at its address in the log, while checking its address in gossip.
     ///
     /// **Invariant**: gossip is only a hint. The peer at that address must prove that it is the
     /// server before it is sent the cluster id.
-    async fn meet(&self) -> Result<(GreetedConnection, bool), AskError> {
+    async fn connect(&self) -> Result<(HandshakenConnection, bool), PeerError> {
         let dialler = &self.dialler;
-        let known = *lock(&self.known);
-        let meet = |address| dialler.meet(address, Some(self.id), self.purpose);
-        let told = dialler.peers.address(self.id);
-        let Some(told) = told.filter(|told| *told != known) else {
-            return meet(known).await;
+        let logged = *lock(&self.logged_address);
+        let meet = |address| dialler.connect(address, Some(self.id), self.purpose);
+        let hinted = dialler.hints.address(self.id);
+        let Some(hinted) = hinted.filter(|hinted| *hinted != logged) else {
+            return meet(logged).await;
         };
         let proven = async {
-            let identity = dialler.identify(self.id, told).await.ok()?;
-            let is_there =
-                identity.standing == ClusterRelation::Proven && identity.peer.address == told;
-            is_there.then_some(told)
+            let identity = dialler.identify(self.id, hinted).await.ok()?;
+            let is_there = identity.relation == ClusterRelation::SameCluster
+                && identity.peer.address == hinted;
+            is_there.then_some(hinted)
         };
-        match select(pin!(meet(known)), pin!(proven)).await {
+        match select(pin!(meet(logged)), pin!(proven)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
             Either::Left((Err(error), proven)) => match proven.await {
-                Some(told) => meet(told).await,
+                Some(hinted) => meet(hinted).await,
                 None => Err(error),
             },
-            Either::Right((Some(told), _)) => meet(told).await,
-            Either::Right((None, at_known)) => at_known.await,
+            Either::Right((Some(hinted), _)) => meet(hinted).await,
+            Either::Right((None, at_logged)) => at_logged.await,
         }
     }
 }
 
-fn failed(address: SocketAddr, why: impl std::fmt::Display) -> AskError {
-    AskError::NotSent(format!("{address}: {why}"))
+fn dial_error(address: SocketAddr, reason: impl std::fmt::Display) -> PeerError {
+    PeerError::NotSent(format!("{address}: {reason}"))
 }

@@ -30,7 +30,7 @@ impl LossDetector {
         Self {
             // A follower notices that its leader is gone only after the maximum silence, when an
             // election has already started. This allows for two more rounds.
-            grace: timers.silence + timers.heartbeat,
+            grace: timers.max_silence + timers.heartbeat,
             had_leader: false,
             leaderless_since: None,
             applied: Index::ZERO,
@@ -45,13 +45,13 @@ impl LossDetector {
         let is_leaderless = self.had_leader && status.leader.is_none();
         // Heartbeats may arrive while entries do not, or cannot be applied.
         let has_advanced = std::mem::replace(&mut self.applied, status.applied) != status.applied;
-        let is_stalled = !status.leads() && status.applied < status.committed && !has_advanced;
-        let lasts = |since: &mut Option<Instant>, holds: bool, limit| {
-            *since = holds.then(|| since.unwrap_or(now));
+        let is_stalled = !status.is_leader() && status.applied < status.committed && !has_advanced;
+        let persists = |since: &mut Option<Instant>, condition: bool, limit| {
+            *since = condition.then(|| since.unwrap_or(now));
             since.is_some_and(|since| now >= since + limit)
         };
-        let is_cut_off = lasts(&mut self.leaderless_since, is_leaderless, self.grace);
-        let is_stuck = lasts(&mut self.stalled_since, is_stalled, STALL_TIMEOUT);
+        let is_cut_off = persists(&mut self.leaderless_since, is_leaderless, self.grace);
+        let is_stuck = persists(&mut self.stalled_since, is_stalled, STALL_TIMEOUT);
         is_cut_off || is_stuck || status.role == Role::Stopped
     }
 }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_start_nor_an_election_is_a_loss() {
+    fn startup_and_elections_are_not_a_loss() {
         let steps = [
             (0, false, 0, 0),
             (9_000, false, 0, 0),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_is_lost_after_900_ms_and_until_there_is_one() {
+    fn leader_is_lost_after_900_ms_until_one_is_elected() {
         let steps = [
             (0, true, 1, 1),
             (100, false, 1, 1),
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_applies_nothing_has_lost_the_leader_though_it_hears_it() {
+    fn stalled_follower_loses_the_leader_despite_heartbeats() {
         let steps = [
             (0, true, 1, 9),
             (6_000, true, 2, 9),

@@ -8,9 +8,9 @@
 //! runtime that is busy with HTTP would send late. The OS scheduler gives a separate thread its
 //! share however many others are busy.
 
-mod answers;
-mod change;
+mod handlers;
 mod loss;
+mod membership;
 mod observe;
 mod reads;
 mod start;
@@ -25,7 +25,7 @@ use tokio_util::sync::DropGuard;
 use super::core::Core;
 use super::log_store::LogStore;
 use super::proposer::ForwardInbox;
-use super::snapshots::Kept;
+use super::snapshots::SnapshotStore;
 use super::types::Peer;
 
 pub(super) use start::start;
@@ -34,20 +34,20 @@ pub use storage::Storage;
 /// One server's Raft node.
 pub(super) struct Node {
     pub(super) core: Core,
-    porter: ForwardInbox,
+    inbox: ForwardInbox,
     log: LogStore,
     /// Publishes this server's cluster id to the network.
     cluster: watch::Sender<Option<u128>>,
     /// The name and address of this server.
     peer: Peer,
-    kept: Kept,
-    reads: reads::Reads,
+    snapshots: SnapshotStore,
+    reads: reads::ReadQueues,
     /// The runtime on openraft's thread.
     runtime: tokio::runtime::Handle,
     /// Held during a membership change.
-    changing: Arc<tokio::sync::Mutex<()>>,
+    membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// This server grants no vote before this time.
-    votes_from: Option<Instant>,
+    no_votes_until: Option<Instant>,
     /// Stops the thread when dropped.
-    running: DropGuard,
+    shutdown_guard: DropGuard,
 }

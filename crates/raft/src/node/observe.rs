@@ -19,19 +19,19 @@ use herald_types::Index;
 use super::loss::LossDetector;
 use crate::core::Core;
 use crate::lock;
-use crate::log_store::Condition;
+use crate::log_store::LogStatus;
 use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
 use crate::types::Types;
 
 /// Spawns the observer tasks on openraft's thread, with which they end.
 pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
-    show(&core.status, metrics);
-    let log = core.log.clone();
-    metrics.show(
+    register_gauges(&core.status, metrics);
+    let log = core.log_status.clone();
+    metrics.register_gauge_fn(
         "raft_log_full",
         "1 while the log waits for disk space, else 0",
-        move || f64::from(u8::from(*log.borrow() == Condition::Full)),
+        move || f64::from(u8::from(*log.borrow() == LogStatus::DiskFull)),
     );
     let leader_changes = metrics.register(
         "raft_leader_changes",
@@ -43,35 +43,35 @@ pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
         loss: LossDetector::new(core.timers),
         leader_changes,
     };
-    observer.look();
+    observer.refresh();
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
-    drop(handle.spawn(bound_log(core.clone(), told)));
-    drop(handle.spawn(leave_lead(core.clone())));
+    drop(handle.spawn(compact_by_size(core.clone(), told)));
+    drop(handle.spawn(step_down_while_disk_full(core.clone())));
 }
 
 /// Transfers leadership to another server while the disk is full.
-async fn leave_lead(core: Core) {
-    let mut log = core.log.clone();
+async fn step_down_while_disk_full(core: Core) {
+    let mut log = core.log_status.clone();
     // The loop ends when the log drops its sender.
-    while { log.wait_for(|now| *now == Condition::Full).await }.is_ok() {
+    while { log.wait_for(|now| *now == LogStatus::DiskFull).await }.is_ok() {
         core.step_down().await;
-        tokio::time::sleep(core.timers.silence).await;
+        tokio::time::sleep(core.timers.max_silence).await;
     }
 }
 
 /// Triggers snapshots and log purges by bytes applied. openraft does the same by entry count.
-async fn bound_log(core: Core, told: ApplyProgress) {
-    let library = &core.library;
+async fn compact_by_size(core: Core, told: ApplyProgress) {
+    let raft = &core.openraft;
     loop {
-        told.grown.notified().await;
-        if told.volume().wants_snapshot() && library.trigger().snapshot().await.is_err() {
+        told.compaction_check.notified().await;
+        if told.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
             return;
         }
         // Entries that no snapshot covers are retained.
-        let beyond = told.volume().beyond();
-        if let Some(index) = beyond
-            && library.trigger().purge_log(index.0).await.is_err()
+        let purge_to = told.applied_bytes().purge_index();
+        if let Some(index) = purge_to
+            && raft.trigger().purge_log(index.0).await.is_err()
         {
             return;
         }
@@ -79,10 +79,10 @@ async fn bound_log(core: Core, told: ApplyProgress) {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
-fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
+fn register_gauges(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
     let show = |name, help, read: fn(&Status) -> u64| {
         let status = status.subscribe();
-        metrics.show(name, help, move || read(&status.borrow()) as f64);
+        metrics.register_gauge_fn(name, help, move || read(&status.borrow()) as f64);
     };
     let help = "Current Raft term";
     show("raft_term", help, |status| status.term);
@@ -93,7 +93,9 @@ fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
     let help = "Index of the last applied entry";
     show("raft_applied_index", help, |status| status.applied.0);
     let help = "1 while this server is the leader, else 0";
-    show("raft_is_leader", help, |status| u64::from(status.leads()));
+    show("raft_is_leader", help, |status| {
+        u64::from(status.is_leader())
+    });
     let help = "1 once Raft has stopped here: writes fail, reads are served from memory";
     show("raft_stopped", help, |status| {
         u64::from(status.role == Role::Stopped)
@@ -109,39 +111,39 @@ struct Observer {
 impl Observer {
     /// Publishes the status until openraft stops.
     async fn run(mut self) {
-        let mut all = self.core.library.metrics();
-        let mut server = self.core.library.server_metrics();
+        let mut all = self.core.openraft.metrics();
+        let mut server = self.core.openraft.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
             // Indexes and contact times are polled, but a new leader is published immediately. An
             // unconfirmed leader wakes at every change, to see its quorum early. The first applied
             // entry is published immediately too, since reads wait for it.
-            let unconfirmed = self.look();
+            let unconfirmed = self.refresh();
             let empty = self.core.status.borrow().applied == Index::ZERO;
-            let pause = tokio::time::sleep(self.core.timers.heartbeat);
+            let tick = tokio::time::sleep(self.core.timers.heartbeat);
             let ended = tokio::select! {
                 changed = server.changed() => changed.is_err(),
                 changed = all.changed(), if unconfirmed => changed.is_err(),
                 _ = applied.changed(), if empty => false,
-                () = pause => false,
+                () = tick => false,
             };
             if ended || self.core.status.borrow().role == Role::Stopped {
                 break;
             }
         }
-        self.log_end().await;
+        self.log_stop_reason().await;
         let mut status = Status::clone(&self.core.status.borrow());
         status.role = Role::Stopped;
         (status.leader, status.leader_address) = (None, None);
-        self.tell(status);
+        self.publish(status);
     }
 
     /// Logs why openraft stopped, unless it was asked to.
-    async fn log_end(&self) {
+    async fn log_stop_reason(&self) {
         // Its metrics no longer update, but any request fails with the cause. Logging is disabled
         // for the request, since openraft would report it as an error of its own.
-        let asked = self.core.library.is_initialized();
-        let Err(cause) = asked.with_subscriber(Dispatch::none()).await else {
+        let probe = self.core.openraft.is_initialized();
+        let Err(cause) = probe.with_subscriber(Dispatch::none()).await else {
             return;
         };
         if cause != Fatal::Stopped {
@@ -154,27 +156,27 @@ impl Observer {
 
     /// Publishes openraft's current state. Returns whether this server is a leader that no quorum
     /// has confirmed.
-    fn look(&mut self) -> bool {
-        let metrics = self.core.library.metrics().borrow_watched().clone();
-        let status = self.status(&metrics);
-        let unconfirmed = metrics.state == ServerState::Leader && !status.leads();
-        self.tell(status);
+    fn refresh(&mut self) -> bool {
+        let metrics = self.core.openraft.metrics().borrow_watched().clone();
+        let status = self.build_status(&metrics);
+        let unconfirmed = metrics.state == ServerState::Leader && !status.is_leader();
+        self.publish(status);
         unconfirmed
     }
 
-    fn status(&self, metrics: &RaftMetrics<Types>) -> Status {
+    fn build_status(&self, metrics: &RaftMetrics<Types>) -> Status {
         let membership = metrics.membership_config.membership();
-        let servers = Server::all_of(membership);
+        let servers = Server::from_membership(membership);
         let now = clock::now();
         let acked = metrics.last_quorum_acked.map(|acked| acked.elapsed());
         let acked = acked.and_then(|ago| now.checked_sub(ago));
-        let alone = membership.voter_ids().eq([self.core.id]);
-        let heard = match metrics.state {
-            ServerState::Leader if alone => Some(now),
+        let is_single = membership.voter_ids().eq([self.core.id]);
+        let last_heard = match metrics.state {
+            ServerState::Leader if is_single => Some(now),
             ServerState::Leader => acked,
-            _ => *lock(&self.core.heard),
+            _ => *lock(&self.core.last_heard),
         };
-        let within = |limit: Duration| heard.is_some_and(|then| now < then + limit);
+        let within = |limit: Duration| last_heard.is_some_and(|then| now < then + limit);
         let (role, leader) = match metrics.state {
             _ if metrics.running_state.is_err() => (Role::Stopped, None),
             ServerState::Leader if within(self.core.timers.lease) => {
@@ -184,9 +186,9 @@ impl Observer {
             ServerState::Leader => (Role::Follower, None),
             state => {
                 let leader = metrics.current_leader;
-                let leader = leader.filter(|_| within(self.core.timers.silence));
-                let learns = state == ServerState::Learner && !servers.is_empty();
-                let role = if learns {
+                let leader = leader.filter(|_| within(self.core.timers.max_silence));
+                let is_learner = state == ServerState::Learner && !servers.is_empty();
+                let role = if is_learner {
                     Role::Learner
                 } else {
                     Role::Follower
@@ -196,8 +198,8 @@ impl Observer {
         };
         // Use the address in the log, not in gossip, since writes and the cluster id are sent
         // there.
-        let leads = leader.and_then(|leader| membership.get_node(&leader));
-        let address = leads.map(|peer| peer.address);
+        let leader_peer = leader.and_then(|leader| membership.get_node(&leader));
+        let address = leader_peer.map(|peer| peer.address);
         let index = |id: Option<u64>| Index(id.unwrap_or(0));
         let local = metrics.local_committed.map(|id| id.index);
         let cluster = metrics.cluster_committed.map(|id| id.index);
@@ -207,10 +209,10 @@ impl Observer {
             leader,
             leader_address: address,
             leader_lost: false,
-            heard,
+            last_heard,
             servers,
-            lacking: !self.core.recall.is_whole(),
-            unsettled: membership.get_joint_config().len() > 1,
+            log_incomplete: !self.core.vote_guard.is_complete(),
+            joint_consensus: membership.get_joint_config().len() > 1,
             last_log: index(metrics.last_log_index),
             committed: index(local.max(cluster)),
             applied: *self.core.applied.borrow(),
@@ -219,12 +221,12 @@ impl Observer {
 
     /// Publishes the status. Changes to indexes or contact time alone wake no subscriber, except
     /// for the first applied index.
-    fn tell(&mut self, mut status: Status) {
+    fn publish(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
         self.core.status.send_if_modified(|told| {
             // Leaders and followers measure contact differently. A server that has just changed
             // role has no measurement yet, but its state is no older than before.
-            status.heard = status.heard.max(told.heard);
+            status.last_heard = status.last_heard.max(told.last_heard);
             if status.leader != told.leader {
                 self.log_leader(&status);
             }
@@ -234,8 +236,8 @@ impl Observer {
                 && status.leader_address == told.leader_address
                 && status.leader_lost == told.leader_lost
                 && status.servers == told.servers
-                && status.unsettled == told.unsettled
-                && status.lacking == told.lacking
+                && status.joint_consensus == told.joint_consensus
+                && status.log_incomplete == told.log_incomplete
                 && (status.applied == Index::ZERO) == (told.applied == Index::ZERO);
             *told = Arc::new(status);
             !same

@@ -14,28 +14,28 @@ use herald_base::clock;
 use herald_types::{Consistency, Index};
 
 use super::Node;
-use crate::FreshError;
+use crate::FreshnessError;
 use crate::core::{Core, Destination};
 
 /// Maximum reads waiting for a round.
-const WAITING_MAX: usize = 8_192;
+const MAX_PENDING_READS: usize = 8_192;
 
-type PendingRead = oneshot::Sender<Result<Index, FreshError>>;
+type PendingRead = oneshot::Sender<Result<Index, FreshnessError>>;
 
 /// The queues of reads waiting for a round, by consistency mode.
 #[derive(Debug)]
-pub(super) struct Reads {
+pub(super) struct ReadQueues {
     leased: mpsc::Sender<PendingRead>,
     confirmed: mpsc::Sender<PendingRead>,
 }
 
-impl Reads {
+impl ReadQueues {
     /// Spawns one task per queue on openraft's thread, with which they end.
     pub(super) fn start(core: &Core) -> Self {
         let start = |consistency| {
-            let (queue, waiting) = mpsc::channel(WAITING_MAX);
+            let (queue, waiting) = mpsc::channel(MAX_PENDING_READS);
             let handle = tokio::runtime::Handle::current();
-            drop(handle.spawn(serve(core.clone(), consistency, waiting)));
+            drop(handle.spawn(run_rounds(core.clone(), consistency, waiting)));
             queue
         };
         Self {
@@ -45,57 +45,60 @@ impl Reads {
     }
 }
 
-async fn serve(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<PendingRead>) {
+async fn run_rounds(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<PendingRead>) {
     let mut waiting = Vec::new();
-    while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
-        let index = core.round(consistency).await;
-        for caller in waiting.drain(..) {
+    while queue.recv_many(&mut waiting, MAX_PENDING_READS).await > 0 {
+        let index = core.fetch_read_index(consistency).await;
+        for sender in waiting.drain(..) {
             // The caller may have been cancelled.
-            drop(caller.send(index.clone()));
+            drop(sender.send(index.clone()));
         }
     }
 }
 
 impl Core {
     /// Requests the read index from the leader, once.
-    async fn round(&self, consistency: Consistency) -> Result<Index, FreshError> {
-        match self.way() {
-            Destination::Here => self.read_index(consistency).await,
-            Destination::There(leader, address) => {
-                let asked = self.asks.read_index(leader, address, consistency);
-                let limit = self.timers.silence + Duration::from_secs(1);
-                match timeout(limit, asked).await {
-                    Ok(Ok(answer)) => answer,
+    async fn fetch_read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
+        match self.destination() {
+            Destination::Local => self.read_index(consistency).await,
+            Destination::Remote(leader, address) => {
+                let request = self.peer_client.read_index(leader, address, consistency);
+                let limit = self.timers.max_silence + Duration::from_secs(1);
+                match timeout(limit, request).await {
+                    Ok(Ok(response)) => response,
                     Ok(Err(error)) => {
                         tracing::debug!("cannot get a read index from the leader: {error}");
-                        Err(FreshError::NoLeader)
+                        Err(FreshnessError::NoLeader)
                     }
-                    Err(_) => Err(FreshError::NotReady),
+                    Err(_) => Err(FreshnessError::NotReady),
                 }
             }
-            Destination::Nowhere => Err(FreshError::NoLeader),
+            Destination::NoLeader => Err(FreshnessError::NoLeader),
         }
     }
 
     /// Returns the index that a read must see, if this server is the leader: under its lease, or
     /// after a majority has confirmed it.
-    pub(super) async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError> {
-        if !self.status.borrow().leads() {
-            return Err(FreshError::NoLeader);
+    pub(super) async fn read_index(
+        &self,
+        consistency: Consistency,
+    ) -> Result<Index, FreshnessError> {
+        if !self.status.borrow().is_leader() {
+            return Err(FreshnessError::NoLeader);
         }
         let policy = match consistency {
             Consistency::Consistent => ReadPolicy::ReadIndex,
             Consistency::Default | Consistency::Stale => ReadPolicy::LeaseRead,
         };
-        let asked = self.library.get_read_linearizer(policy);
-        match timeout(self.timers.silence, asked).await {
-            Ok(Ok(found)) => Ok(Index(found.read_log_id().index())),
+        let request = self.openraft.get_read_linearizer(policy);
+        match timeout(self.timers.max_silence, request).await {
+            Ok(Ok(linearizer)) => Ok(Index(linearizer.read_log_id().index())),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
-                Err(FreshError::NoLeader)
+                Err(FreshnessError::NoLeader)
             }
-            Ok(Err(RaftError::Fatal(_))) => Err(FreshError::NoLeader),
+            Ok(Err(RaftError::Fatal(_))) => Err(FreshnessError::NoLeader),
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
-                Err(FreshError::NotReady)
+                Err(FreshnessError::NotReady)
             }
         }
     }
@@ -104,32 +107,35 @@ impl Core {
 impl Node {
     /// The fast path for most reads: joins one round under this server's own lease, without a task
     /// or a timer. Returns `None` if the read must wait or retry.
-    pub(crate) async fn fresh_at_once(&self, consistency: Consistency) -> Option<Index> {
-        if consistency != Consistency::Default || !self.core.status.borrow().leads() {
+    pub(crate) async fn try_lease_read(&self, consistency: Consistency) -> Option<Index> {
+        if consistency != Consistency::Default || !self.core.status.borrow().is_leader() {
             return None;
         }
-        let (caller, answer) = oneshot::channel();
-        self.reads.leased.try_send(caller).ok()?;
-        let index = answer.await.ok()?.ok()?;
+        let (sender, response) = oneshot::channel();
+        self.reads.leased.try_send(sender).ok()?;
+        let index = response.await.ok()?.ok()?;
         (index <= *self.core.applied.borrow()).then_some(index)
     }
 
-    /// See [`super::super::Raft::fresh`].
-    pub(crate) async fn fresh(&self, consistency: Consistency) -> Result<Index, FreshError> {
+    /// See [`super::super::Raft::wait_until_fresh`].
+    pub(crate) async fn wait_until_fresh(
+        &self,
+        consistency: Consistency,
+    ) -> Result<Index, FreshnessError> {
         let queue = match consistency {
             Consistency::Stale => return Ok(*self.core.applied.borrow()),
             Consistency::Default => &self.reads.leased,
             Consistency::Consistent => &self.reads.confirmed,
         };
-        let until = clock::now() + self.core.hold;
+        let deadline = clock::now() + self.core.hold_timeout;
         loop {
-            let (caller, answer) = oneshot::channel();
-            queue.try_send(caller).map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => FreshError::NotReady,
-                mpsc::error::TrySendError::Closed(_) => FreshError::NoLeader,
+            let (sender, response) = oneshot::channel();
+            queue.try_send(sender).map_err(|error| match error {
+                mpsc::error::TrySendError::Full(_) => FreshnessError::NotReady,
+                mpsc::error::TrySendError::Closed(_) => FreshnessError::NoLeader,
             })?;
             let round = async {
-                let index = answer.await.unwrap_or(Err(FreshError::NoLeader))?;
+                let index = response.await.unwrap_or(Err(FreshnessError::NoLeader))?;
                 self.core.wait_applied(index).await;
                 Ok(index)
             };
@@ -137,16 +143,18 @@ impl Node {
                 biased;
                 // The hold timeout is for elections. If this server is partitioned, the others keep
                 // writing, and the caller must find out in time to ask them or to give up its lock.
-                () = self.core.leader_lost() => return Err(FreshError::NoLeader),
-                round = tokio::time::timeout_at(until, round) => round,
+                () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
+                round = tokio::time::timeout_at(deadline, round) => round,
             };
             let error = match round {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(error)) => error,
-                Err(_) if matches!(self.core.way(), Destination::Nowhere) => FreshError::NoLeader,
-                Err(_) => FreshError::NotReady,
+                Err(_) if matches!(self.core.destination(), Destination::NoLeader) => {
+                    FreshnessError::NoLeader
+                }
+                Err(_) => FreshnessError::NotReady,
             };
-            if self.core.is_full() || clock::now() >= until {
+            if self.core.is_disk_full() || clock::now() >= deadline {
                 return Err(error);
             }
             self.core.wait_for_leader().await;

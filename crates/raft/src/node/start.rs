@@ -16,33 +16,33 @@ use herald_store::Writer;
 use super::storage::{Storage, log_error};
 use super::{Node, observe, reads};
 use crate::core::timers::{self, Timers};
-use crate::core::{Core, Library};
-use crate::peer::Asks;
+use crate::core::{Core, OpenRaft};
+use crate::peer::PeerClient;
 use crate::proposer;
-use crate::snapshots::Image;
+use crate::snapshots::SnapshotImage;
 use crate::state_machine::{ApplyProgress, StateMachine, recover};
 use crate::types::Types;
 use crate::{Raft, StartError, network};
 
 /// Maximum wait for openraft to shut down.
-const END: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum wait for openraft to report the log that it has read.
-const TELL: Duration = Duration::from_secs(10);
+const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A network over which openraft can send entries, votes and snapshots.
 pub(crate) trait Transport:
-    RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = Image>>
+    RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>
 {
 }
 
-impl<N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = Image>>> Transport
-    for N
+impl<N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>>
+    Transport for N
 {
 }
 
 /// The transport, the client for requests to other servers, and the cluster id that both present.
-type Wires<N> = (N, Arc<dyn Asks>, watch::Sender<Option<u128>>);
+type NetworkParts<N> = (N, Arc<dyn PeerClient>, watch::Sender<Option<u128>>);
 
 /// Starts the server on its own thread. On return, the log has been applied up to the last known
 /// commit index.
@@ -52,7 +52,7 @@ type Wires<N> = (N, Arc<dyn Asks>, watch::Sender<Option<u128>>);
 pub(crate) async fn start(
     storage: Storage,
     writer: Writer,
-    wires: Wires<impl Transport>,
+    network_parts: NetworkParts<impl Transport>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
@@ -64,16 +64,16 @@ pub(crate) async fn start(
         .map_err(StartError::Thread)?;
     let (ready, started) = oneshot::channel();
     let (metrics, own_tasks) = (metrics.clone(), tasks.clone());
-    let life = async move {
-        let opened = open(storage, writer, wires, &metrics, &own_tasks).await;
+    let main = async move {
+        let opened = open(storage, writer, network_parts, &metrics, &own_tasks).await;
         let stopping = own_tasks.stopping();
         drop((metrics, own_tasks));
         run(opened, ready, stopping).await;
     };
     tasks
         .spawn_thread("herald-raft", move || {
-            runtime.block_on(life);
-            runtime.shutdown_timeout(END);
+            runtime.block_on(main);
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         })
         .map_err(StartError::Thread)?;
     let gone = |_| StartError::Log("the log was not opened: the agent is shutting down".to_owned());
@@ -90,51 +90,54 @@ async fn run(
     let Ok(Raft { node, .. }) = &opened else {
         return drop(ready.send(opened));
     };
-    let (library, log) = (node.core.library.clone(), node.log.clone());
-    let running = node.running.token().clone();
+    let (raft, log) = (node.core.openraft.clone(), node.log.clone());
+    let running = node.shutdown_guard.token().clone();
     // If the caller is gone, the node is dropped here, which ends the wait below.
     drop(ready.send(opened));
     tokio::select! {
         () = stopping.cancelled() => {}
         () = running.cancelled() => {}
     }
-    if tokio::time::timeout(END, library.shutdown()).await.is_err() {
-        tracing::warn!("Raft did not shut down within {END:?}");
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, raft.shutdown())
+        .await
+        .is_err()
+    {
+        tracing::warn!("Raft did not shut down within {SHUTDOWN_TIMEOUT:?}");
     }
-    log.end();
+    log.close();
 }
 
 async fn open(
     storage: Storage,
     writer: Writer,
-    (network, asks, cluster): Wires<impl Transport>,
+    (network, peer_client, cluster): NetworkParts<impl Transport>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
     let Storage {
         config,
         mut log,
-        recall,
-        kept,
+        vote_guard,
+        snapshots,
         loaded,
     } = storage;
-    cluster.send_replace(log.cluster());
-    let last = log.last();
+    cluster.send_replace(log.cluster_id());
+    let last = log.last_log_id();
     let recovered = recover(writer, loaded, &mut log).await;
     let (writer, position) = recovered.map_err(log_error)?;
     let told = ApplyProgress::new(metrics);
-    let machine = StateMachine::start(writer, position, kept.clone(), told.clone(), tasks);
+    let machine = StateMachine::start(writer, position, snapshots.clone(), told.clone(), tasks);
     let machine = machine.map_err(StartError::Thread)?;
-    let library_config = timers::config(config.multiplier, config.compaction).validate();
-    let library_config = Arc::new(library_config.map_err(log_error)?);
-    let library = Library::new(config.id, library_config, network, log.clone(), machine);
-    let library = library.await.map_err(log_error)?;
+    let raft_config = timers::config(config.multiplier, config.compaction).validate();
+    let raft_config = Arc::new(raft_config.map_err(log_error)?);
+    let raft = OpenRaft::new(config.id, raft_config, network, log.clone(), machine);
+    let raft = raft.await.map_err(log_error)?;
     // A server that may be missing entries must not stand for election.
-    library.runtime_config().elect(recall.is_whole());
+    raft.runtime_config().elect(vote_guard.is_complete());
     // openraft reports the log only once it runs. Wait for that, or a caller would see no servers
     // right after the start.
     if let Some(last) = last {
-        let wait = library.wait(Some(TELL));
+        let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
         let told = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
         let told = wait.metrics(told, "the stored log is reported");
         told.await.map_err(log_error)?;
@@ -142,36 +145,36 @@ async fn open(
     let timers = Timers::new(config.multiplier);
     let core = Core {
         id: config.id,
-        library,
-        asks,
+        openraft: raft,
+        peer_client,
         status: watch::channel(Arc::default()).0,
         applied: told.applied.clone(),
         timers,
-        hold: config.hold,
-        deadline: config.bounds.deadline,
+        hold_timeout: config.hold_timeout,
+        write_timeout: config.queue_limits.deadline,
         leaving: Arc::default(),
-        stamp_rule: Arc::default(),
-        log: log.condition(),
-        recall: Arc::new(recall),
-        heard: Arc::default(),
+        timestamp_rule: Arc::default(),
+        log_status: log.subscribe_status(),
+        vote_guard: Arc::new(vote_guard),
+        last_heard: Arc::default(),
     };
     observe::start(&core, told, metrics);
-    let (proposer, porter) = proposer::start(&config.bounds, core.clone(), metrics);
+    let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     // Just before it stopped, this server may have promised a leader not to vote for another during
     // the lease.
-    let promised = log.has_promised();
+    let promised = log.has_vote_or_entries();
     let node = Node {
-        reads: reads::Reads::start(&core),
+        reads: reads::ReadQueues::start(&core),
         core,
-        porter,
+        inbox,
         log,
         cluster,
         peer: config.peer.clone(),
-        kept,
+        snapshots,
         runtime: tokio::runtime::Handle::current(),
-        changing: Arc::default(),
-        votes_from: promised.then(|| clock::now() + timers.lease),
-        running: CancellationToken::new().drop_guard(),
+        membership_lock: Arc::default(),
+        no_votes_until: promised.then(|| clock::now() + timers.lease),
+        shutdown_guard: CancellationToken::new().drop_guard(),
     };
     let node = Arc::new(node);
     Ok(Raft {

@@ -7,9 +7,9 @@ use openraft::storage::RaftLogStorage;
 use herald_base::clock;
 use herald_base::task::Tasks;
 
-use crate::core::recall::Recall;
-use crate::log_store::{Claim, LogStore, remedy};
-use crate::snapshots::{Kept, LoadedSnapshot};
+use crate::core::vote_guard::VoteGuard;
+use crate::log_store::{DirLock, LogStore, remedy};
+use crate::snapshots::{LoadedSnapshot, SnapshotStore};
 use crate::{Config, StartError};
 
 /// The log and latest snapshot of a server that has not started yet. No other process can open them
@@ -19,8 +19,8 @@ use crate::{Config, StartError};
 pub struct Storage {
     pub(crate) config: Config,
     pub(super) log: LogStore,
-    pub(super) recall: Recall,
-    pub(super) kept: Kept,
+    pub(super) vote_guard: VoteGuard,
+    pub(super) snapshots: SnapshotStore,
     pub(super) loaded: Option<LoadedSnapshot>,
 }
 
@@ -31,21 +31,21 @@ impl Storage {
     /// # Errors
     /// [`StartError`]: the directory is locked by another process, belongs to another server, or is corrupt.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
-        let (mut log, kept, loaded) = open_kept(&config, tasks).await?;
-        let fresh = log.owner().is_none() && !log.has_promised();
+        let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
+        let fresh = log.owner().is_none() && !log.has_vote_or_entries();
         // Write the marker before the owner. Once there is an owner, the log no longer looks fresh.
-        let recall = Recall::open(config.directory.as_deref(), fresh).map_err(log_error)?;
-        own(&log, &config).await?;
-        let reaches = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
+        let vote_guard = VoteGuard::open(config.directory.as_deref(), fresh).map_err(log_error)?;
+        claim_ownership(&log, &config).await?;
+        let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
-        if state.last_purged_log_id > reaches {
-            return Err(StartError::Log(gap(&config)));
+        if state.last_purged_log_id > snapshot_end {
+            return Err(StartError::Log(gap_message(&config)));
         }
         Ok(Self {
             config,
             log,
-            recall,
-            kept,
+            vote_guard,
+            snapshots,
             loaded,
         })
     }
@@ -53,27 +53,27 @@ impl Storage {
 
 /// Opens the log and reads the latest snapshot concurrently, since both are slow and neither needs
 /// the other.
-async fn open_kept(
+async fn open_log_and_snapshots(
     config: &Config,
     tasks: &Tasks,
-) -> Result<(LogStore, Kept, Option<LoadedSnapshot>), StartError> {
+) -> Result<(LogStore, SnapshotStore, Option<LoadedSnapshot>), StartError> {
     let start = clock::monotonic();
     let directory = config.directory.clone();
-    let claim = directory.as_deref().map(Claim::take).transpose();
-    let claim = claim.map_err(log_error)?;
-    let reading = tokio::task::spawn_blocking(move || Kept::open(directory.as_deref()));
+    let dir_lock = directory.as_deref().map(DirLock::acquire).transpose();
+    let dir_lock = dir_lock.map_err(log_error)?;
+    let reading = tokio::task::spawn_blocking(move || SnapshotStore::open(directory.as_deref()));
     let tasks = tasks.clone();
-    let opening = tokio::task::spawn_blocking(move || LogStore::open_claimed(claim, &tasks));
+    let opening = tokio::task::spawn_blocking(move || LogStore::open_locked(dir_lock, &tasks));
     let log = opening.await.map_err(log_error)?.map_err(log_error)?;
     tracing::debug!("the log was read in {:?}", start.elapsed());
     let read = reading.await.map_err(log_error)?;
-    let (kept, loaded) = read.map_err(log_error)?;
+    let (snapshots, loaded) = read.map_err(log_error)?;
     tracing::debug!("the snapshot was read in {:?}", start.elapsed());
-    Ok((log, kept, loaded))
+    Ok((log, snapshots, loaded))
 }
 
 /// Records this server as the log's owner, or fails if the log is another server's.
-async fn own(log: &LogStore, config: &Config) -> Result<(), StartError> {
+async fn claim_ownership(log: &LogStore, config: &Config) -> Result<(), StartError> {
     match log.owner() {
         Some(owner) if owner != config.id => Err(StartError::Log(format!(
             "the log in {} is that of server {owner}, and this one is {}: start it with its id \
@@ -91,7 +91,7 @@ pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
 }
 
 /// Returns the error message for a log that starts after the latest snapshot ends.
-fn gap(config: &Config) -> String {
+fn gap_message(config: &Config) -> String {
     let directory = directory(config);
     format!(
         "the log in {} begins later than its newest readable snapshot ends, so what is between \

@@ -15,22 +15,22 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use herald_base::clock;
-use herald_base::conn_limit::shares::{Reservation, Share};
+use herald_base::conn_limit::quota::{Quota, Reservation};
 use herald_base::metrics::Metrics;
 use herald_store::{Command, Outcome, stored};
 use herald_types::RequestContext;
 
 use super::core::{Core, SubmitError};
 use super::error::ProposeError;
-pub use sender::APPLIED_HERE;
-use sender::Sender;
+use sender::Batcher;
+pub use sender::LOCAL_APPLY_TIMEOUT;
 
 /// Maximum queued batches from other servers. Further ones wait.
-const BROUGHT_MAX: usize = 64;
+const MAX_FORWARDED_BATCHES: usize = 64;
 
 /// Maximum size of an encoded command. Every log entry must fit in one message, or the other
 /// servers would wait for it forever.
-pub(super) const COMMAND_OCTETS_MAX: usize = 4 << 20;
+pub(super) const MAX_COMMAND_BYTES: usize = 4 << 20;
 
 /// Maximum bytes of pending commands, in the queue or in the log, whether or not their callers are
 /// still waiting.
@@ -38,14 +38,14 @@ const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 /// Limits of the proposal queue.
 #[derive(Clone, Debug, SmartDefault)]
-pub struct Bounds {
+pub struct QueueLimits {
     /// Maximum queued commands. Further ones are rejected immediately. Default 4,096.
     #[default(4_096)]
-    pub queue_length_max: usize,
+    pub max_queue_length: usize,
     /// Maximum commands from one server in a batch. Default 512. The leader adds those that other
     /// servers have forwarded.
     #[default(512)]
-    pub batch_length_max: usize,
+    pub max_batch_length: usize,
     /// How long to wait for an outcome if the request has no deadline. Default 10 s.
     #[default(Duration::from_secs(10))]
     pub deadline: Duration,
@@ -55,17 +55,17 @@ pub struct Bounds {
 #[derive(Clone)]
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
-    queue_length_max: usize,
-    backlog: Share,
+    max_queue_length: usize,
+    backlog: Quota,
     core: Core,
-    counts: Counts,
+    metrics: ProposerMetrics,
 }
 
 /// Counts the commands that had no outcome.
 #[derive(Clone, Debug, Default)]
-struct Counts {
-    refused: Counter,
-    late: Counter,
+struct ProposerMetrics {
+    rejected: Counter,
+    timeouts: Counter,
 }
 
 /// A command in the queue.
@@ -80,7 +80,7 @@ struct QueuedCommand {
 /// A caller waiting for an outcome. It gets a result even if this is dropped.
 #[derive(Debug)]
 struct Caller {
-    answer: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
+    responder: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
     /// Whether the command was passed to a leader, and so may have been applied.
     sent: bool,
     /// See [`RequestContext::leader_only`].
@@ -88,62 +88,64 @@ struct Caller {
 }
 
 impl Caller {
-    fn has_gone(&self) -> bool {
-        self.answer.as_ref().is_none_or(oneshot::Sender::is_closed)
+    fn is_cancelled(&self) -> bool {
+        self.responder
+            .as_ref()
+            .is_none_or(oneshot::Sender::is_closed)
     }
 
-    fn answer(mut self, result: Result<Outcome, SubmitError>) {
-        if let Some(answer) = self.answer.take() {
+    fn respond(mut self, result: Result<Outcome, SubmitError>) {
+        if let Some(responder) = self.responder.take() {
             // The caller may have been cancelled.
-            drop(answer.send(result));
+            drop(responder.send(result));
         }
     }
 }
 
 impl Drop for Caller {
     fn drop(&mut self) {
-        let fate = if self.sent {
+        let error = if self.sent {
             SubmitError::Unknown
         } else {
             SubmitError::Stopped
         };
-        if let Some(answer) = self.answer.take() {
-            drop(answer.send(Err(fate)));
+        if let Some(responder) = self.responder.take() {
+            drop(responder.send(Err(error)));
         }
     }
 }
 
 /// Commands that a follower has forwarded to this server as its leader.
 #[derive(Debug)]
-struct Brought {
+struct ForwardedBatch {
     commands: Vec<Bytes>,
     reservation: Arc<Reservation>,
-    answer: oneshot::Sender<Vec<Result<Outcome, SubmitError>>>,
+    responder: oneshot::Sender<Vec<Result<Outcome, SubmitError>>>,
 }
 
 /// Receives commands forwarded by other servers. Clones share the queue.
 #[derive(Clone)]
 pub(super) struct ForwardInbox {
-    queue: mpsc::Sender<Brought>,
-    backlog: Share,
+    queue: mpsc::Sender<ForwardedBatch>,
+    backlog: Quota,
 }
 
 impl ForwardInbox {
     /// Appends commands to the log if this server is the leader, and waits for their outcomes.
     /// Returns one result per command.
-    pub(super) async fn bring(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
+    pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
-        let (answer, outcomes) = oneshot::channel();
+        let (responder, outcomes) = oneshot::channel();
         let bytes: usize = commands.iter().map(Bytes::len).sum();
-        let Some(reservation) = self.backlog.try_hold(bytes).map(Arc::new) else {
-            return vec![Err(SubmitError::NoRoom); count];
+        let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
+            return vec![Err(SubmitError::DiskFull); count];
         };
-        let brought = Brought {
+        let forwarded = ForwardedBatch {
             commands,
             reservation,
-            answer,
+            responder,
         };
-        if self.queue.send(brought).await.is_err() {
+        if self.queue.send(forwarded).await.is_err() {
             return vec![Err(SubmitError::Stopped); count];
         }
         let outcomes = outcomes.await;
@@ -152,24 +154,28 @@ impl ForwardInbox {
 }
 
 /// Spawns the queue's task on openraft's thread, with which it ends.
-pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer, ForwardInbox) {
-    let (queue, queued) = mpsc::channel(bounds.queue_length_max);
-    let (porter, brought) = mpsc::channel(BROUGHT_MAX);
-    show_queue(&queue, metrics);
-    let sender = Sender::new(core.clone(), bounds.batch_length_max);
-    drop(tokio::runtime::Handle::current().spawn(sender.run(queued, brought)));
-    let backlog = Share::new(MAX_BACKLOG_BYTES);
+pub(super) fn start(
+    limits: &QueueLimits,
+    core: Core,
+    metrics: &Metrics,
+) -> (Proposer, ForwardInbox) {
+    let (queue, queued) = mpsc::channel(limits.max_queue_length);
+    let (inbox, forwarded) = mpsc::channel(MAX_FORWARDED_BATCHES);
+    register_queue_gauge(&queue, metrics);
+    let sender = Batcher::new(core.clone(), limits.max_batch_length);
+    drop(tokio::runtime::Handle::current().spawn(sender.run(queued, forwarded)));
+    let backlog = Quota::new(MAX_BACKLOG_BYTES);
     let proposer = Proposer {
         queue,
-        queue_length_max: bounds.queue_length_max,
+        max_queue_length: limits.max_queue_length,
         backlog: backlog.clone(),
         core,
-        counts: Counts::new(metrics),
+        metrics: ProposerMetrics::new(metrics),
     };
     (
         proposer,
         ForwardInbox {
-            queue: porter,
+            queue: inbox,
             backlog,
         },
     )
@@ -177,23 +183,23 @@ pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer
 
 /// Registers the queue length gauge. It holds only a weak sender, so that the queue can close.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
-fn show_queue(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
+fn register_queue_gauge(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
     let queue = queue.downgrade();
-    metrics.show("raft_queue_length", "Queued commands", move || {
+    metrics.register_gauge_fn("raft_queue_length", "Queued commands", move || {
         let queue = queue.upgrade();
         queue.map_or(0, |queue| queue.max_capacity() - queue.capacity()) as f64
     });
 }
 
-impl Counts {
+impl ProposerMetrics {
     fn new(metrics: &Metrics) -> Self {
         let register = |name, help| metrics.register(name, help, Counter::default());
         Self {
-            refused: register(
+            rejected: register(
                 "raft_commands_refused",
                 "Commands rejected because too many were queued",
             ),
-            late: register("raft_commands_late", "Commands not applied in time"),
+            timeouts: register("raft_commands_late", "Commands not applied in time"),
         }
     }
 }
@@ -209,15 +215,15 @@ impl Proposer {
         context: &RequestContext,
         command: Command,
     ) -> Result<Outcome, ProposeError> {
-        let limit = context.deadline.unwrap_or(self.core.deadline);
+        let limit = context.deadline.unwrap_or(self.core.write_timeout);
         let start = clock::now();
-        let hold_until = start + limit.min(self.core.hold);
+        let hold_until = start + limit.min(self.core.hold_timeout);
         let encoded = stored::encode(&command);
         // Only the encoded form counts towards the backlog, so free the original before waiting.
         drop(command);
         validate_size(&encoded)?;
-        let Some(reservation) = self.backlog.try_hold(encoded.len()).map(Arc::new) else {
-            self.counts.refused.inc();
+        let Some(reservation) = self.backlog.try_reserve(encoded.len()).map(Arc::new) else {
+            self.metrics.rejected.inc();
             return Err(ProposeError::Backlog {
                 max_bytes: MAX_BACKLOG_BYTES,
             });
@@ -233,21 +239,21 @@ impl Proposer {
                 .await?
             {
                 Ok(outcome) => return Ok(outcome),
-                Err(SubmitError::Unknown) => return Err(self.late(limit)),
+                Err(SubmitError::Unknown) => return Err(self.timed_out(limit)),
                 Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
-                Err(SubmitError::NotLeading) if self.core.is_full() => {
-                    return Err(ProposeError::NoRoom);
+                Err(SubmitError::NotLeader) if self.core.is_disk_full() => {
+                    return Err(ProposeError::DiskFull);
                 }
-                Err(SubmitError::NotLeading)
+                Err(SubmitError::NotLeader)
                     if context.leader_only || clock::now() >= hold_until =>
                 {
                     return Err(ProposeError::NoLeader);
                 }
-                Err(SubmitError::NoRoom) if clock::now() >= hold_until => {
-                    return Err(ProposeError::NoRoom);
+                Err(SubmitError::DiskFull) if clock::now() >= hold_until => {
+                    return Err(ProposeError::DiskFull);
                 }
                 // Disk space may be freed, or another server may become the leader.
-                Err(SubmitError::NotLeading | SubmitError::NoRoom) => {
+                Err(SubmitError::NotLeader | SubmitError::DiskFull) => {
                     let wait = self.core.wait_for_leader();
                     drop(timeout_at(hold_until, wait).await);
                 }
@@ -261,11 +267,11 @@ impl Proposer {
         context: &RequestContext,
         command: Bytes,
         reservation: Arc<Reservation>,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
-        let (answer, outcome) = oneshot::channel();
+        let (responder, outcome) = oneshot::channel();
         let caller = Caller {
-            answer: Some(answer),
+            responder: Some(responder),
             sent: false,
             leader_only: context.leader_only,
         };
@@ -276,21 +282,21 @@ impl Proposer {
         });
         queued.map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
-                self.counts.refused.inc();
+                self.metrics.rejected.inc();
                 ProposeError::Busy {
-                    limit: self.queue_length_max,
+                    limit: self.max_queue_length,
                 }
             }
             mpsc::error::TrySendError::Closed(_) => ProposeError::NoLeader,
         })?;
-        let answered = timeout_at(until, outcome).await;
-        Ok(answered.map_or(Err(SubmitError::Unknown), |answer| {
-            answer.unwrap_or(Err(SubmitError::Unknown))
+        let result = timeout_at(deadline, outcome).await;
+        Ok(result.map_or(Err(SubmitError::Unknown), |responder| {
+            responder.unwrap_or(Err(SubmitError::Unknown))
         }))
     }
 
-    fn late(&self, limit: Duration) -> ProposeError {
-        self.counts.late.inc();
+    fn timed_out(&self, limit: Duration) -> ProposeError {
+        self.metrics.timeouts.inc();
         ProposeError::Deadline { limit }
     }
 }
@@ -301,10 +307,10 @@ impl Proposer {
 /// [`ProposeError::TooLarge`].
 pub(super) fn validate_size(command: &Bytes) -> Result<(), ProposeError> {
     match command.len() {
-        ..=COMMAND_OCTETS_MAX => Ok(()),
-        octets => Err(ProposeError::TooLarge {
-            octets,
-            limit: COMMAND_OCTETS_MAX,
+        ..=MAX_COMMAND_BYTES => Ok(()),
+        bytes => Err(ProposeError::TooLarge {
+            bytes,
+            limit: MAX_COMMAND_BYTES,
         }),
     }
 }

@@ -18,29 +18,32 @@ fn command() -> Command {
     )
 }
 
-async fn started(tasks: &Tasks) -> (Raft, Reader) {
+async fn start_raft(tasks: &Tasks) -> (Raft, Reader) {
     let (writer, reader) = open_server();
-    let raft = raft::alone(writer, &Metrics::new(), tasks).await;
+    let raft = raft::start_single_node(writer, &Metrics::new(), tasks).await;
     (raft, reader)
 }
 
 /// Returns a proposer whose queue is never drained.
-fn stuck(raft: &Raft, queue_length_max: usize) -> (Proposer, mpsc::Receiver<QueuedCommand>) {
-    let (queue, queued) = mpsc::channel(queue_length_max);
+fn stalled_proposer(
+    raft: &Raft,
+    max_queue_length: usize,
+) -> (Proposer, mpsc::Receiver<QueuedCommand>) {
+    let (queue, queued) = mpsc::channel(max_queue_length);
     let proposer = Proposer {
         queue,
-        queue_length_max,
-        backlog: Share::new(MAX_BACKLOG_BYTES),
+        max_queue_length,
+        backlog: Quota::new(MAX_BACKLOG_BYTES),
         core: raft.node.core.clone(),
-        counts: Counts::default(),
+        metrics: ProposerMetrics::default(),
     };
     (proposer, queued)
 }
 
 #[tokio::test]
-async fn commands_get_positions_in_order() {
+async fn commands_get_consecutive_indexes() {
     let tasks = Tasks::new();
-    let (raft, reader) = started(&tasks).await;
+    let (raft, reader) = start_raft(&tasks).await;
     for index in 2..=4 {
         let outcome = raft.propose(&RequestContext::default(), command()).await;
         let index = Index(index);
@@ -51,9 +54,9 @@ async fn commands_get_positions_in_order() {
 }
 
 #[tokio::test]
-async fn many_at_once_are_all_carried_out() {
+async fn concurrent_commands_are_all_applied() {
     let tasks = Tasks::new();
-    let (raft, reader) = started(&tasks).await;
+    let (raft, reader) = start_raft(&tasks).await;
     let context = RequestContext::default();
     let proposed = (0..1_000).map(|_| raft.propose(&context, command()));
     let outcomes = futures_util::future::join_all(proposed).await;
@@ -63,19 +66,19 @@ async fn many_at_once_are_all_carried_out() {
 }
 
 #[tokio::test]
-async fn nobody_orders_commands_after_the_end() {
+async fn propose_fails_after_shutdown() {
     let tasks = Tasks::new();
-    let (raft, _reader) = started(&tasks).await;
+    let (raft, _reader) = start_raft(&tasks).await;
     assert!(tasks.stop(Duration::from_secs(10)).await);
     let outcome = raft.propose(&RequestContext::default(), command()).await;
     assert_eq!(outcome, Err(ProposeError::NoLeader));
 }
 
 #[tokio::test]
-async fn the_threads_end_with_the_last_who_can_propose() {
+async fn threads_exit_when_the_last_handle_is_dropped() {
     let tasks = Tasks::new();
-    let (raft, reader) = started(&tasks).await;
-    let mut status = raft.status_changed();
+    let (raft, reader) = start_raft(&tasks).await;
+    let mut status = raft.subscribe_status();
     drop(raft);
     let ended = async { while status.changed().await.is_ok() {} };
     assert!(timeout(Duration::from_secs(10), ended).await.is_ok());
@@ -83,10 +86,10 @@ async fn the_threads_end_with_the_last_who_can_propose() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_refuses_at_once_and_a_slow_one_in_time() {
+async fn full_queue_rejects_and_slow_queue_times_out() {
     let tasks = Tasks::new();
-    let (raft, _reader) = started(&tasks).await;
-    let (proposer, _queued) = stuck(&raft, 1);
+    let (raft, _reader) = start_raft(&tasks).await;
+    let (proposer, _queued) = stalled_proposer(&raft, 1);
     let context = RequestContext {
         deadline: Some(Duration::from_secs(3)),
         ..RequestContext::default()
@@ -98,16 +101,16 @@ async fn a_full_queue_refuses_at_once_and_a_slow_one_in_time() {
     let limit = Duration::from_secs(3);
     assert_eq!(waiting, Err(ProposeError::Deadline { limit }));
     assert_eq!(refused, Err(ProposeError::Busy { limit: 1 }));
-    let counts = &proposer.counts;
-    assert_eq!((counts.refused.get(), counts.late.get()), (1, 1));
+    let counts = &proposer.metrics;
+    assert_eq!((counts.rejected.get(), counts.timeouts.get()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_count_by_their_bytes_also_after_their_callers_have_gone() {
+async fn backlog_counts_bytes_even_after_callers_time_out() {
     let tasks = Tasks::new();
-    let (raft, _reader) = started(&tasks).await;
-    let (mut proposer, mut queued) = stuck(&raft, 100);
-    proposer.backlog = Share::new(2 * stored::encode(&command()).len());
+    let (raft, _reader) = start_raft(&tasks).await;
+    let (mut proposer, mut queued) = stalled_proposer(&raft, 100);
+    proposer.backlog = Quota::new(2 * stored::encode(&command()).len());
     let context = RequestContext::default();
     let is_queued = async || {
         let outcome = proposer.propose(&context, command()).await;
@@ -122,17 +125,17 @@ async fn commands_count_by_their_bytes_also_after_their_callers_have_gone() {
 }
 
 #[tokio::test]
-async fn a_corrupt_catalog_stops_writes_while_reads_go_on() {
+async fn corrupt_catalog_stops_writes_but_not_reads() {
     let tasks = Tasks::new();
     // The first command gets index 2, which is below the applied index.
     let (mut writer, reader) = open_server();
     writer.apply(vec![(Index(7), command())]).unwrap();
-    let raft = raft::alone(writer, &Metrics::new(), &tasks).await;
+    let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let context = RequestContext::default();
     // The command is in the log, and another release might apply it.
     let outcome = raft.propose(&context, command()).await;
     assert!(matches!(outcome, Err(ProposeError::Deadline { .. })));
-    let mut status = raft.status_changed();
+    let mut status = raft.subscribe_status();
     let stopped = status.wait_for(|status| status.role == Role::Stopped).await;
     assert_eq!(stopped.unwrap().leader, None);
     let outcome = raft.propose(&context, command()).await;
@@ -142,11 +145,11 @@ async fn a_corrupt_catalog_stops_writes_while_reads_go_on() {
 }
 
 #[tokio::test]
-async fn a_command_is_held_until_there_is_a_leader_and_not_longer() {
+async fn command_waits_for_a_leader_up_to_the_hold_timeout() {
     let tasks = Tasks::new();
     let (writer, _reader) = open_server();
     let mut config = Config::in_memory(NodeId::random(), "one", ([127, 0, 0, 1], 8300).into());
-    config.hold = Duration::from_millis(300);
+    config.hold_timeout = Duration::from_millis(300);
     let servers = [(config.id, config.peer.clone())].into();
     let metrics = Metrics::new();
     let storage = raft::Storage::open(config, &tasks).await.unwrap();
@@ -165,17 +168,17 @@ async fn a_command_is_held_until_there_is_a_leader_and_not_longer() {
 }
 
 #[tokio::test]
-async fn a_command_that_is_too_large_for_a_message_is_refused_and_changes_nothing() {
+async fn oversized_command_is_rejected_without_effect() {
     let tasks = Tasks::new();
-    let (raft, reader) = started(&tasks).await;
+    let (raft, reader) = start_raft(&tasks).await;
     let mut large = command();
     let operation = large.operations[0].clone();
-    large.operations = vec![operation; COMMAND_OCTETS_MAX / "gone".len()];
-    let octets = stored::encode(&large).len();
+    large.operations = vec![operation; MAX_COMMAND_BYTES / "gone".len()];
+    let bytes = stored::encode(&large).len();
     let before = reader.applied();
     let outcome = raft.propose(&RequestContext::default(), large).await;
-    let limit = COMMAND_OCTETS_MAX;
-    assert_eq!(outcome, Err(ProposeError::TooLarge { octets, limit }));
+    let limit = MAX_COMMAND_BYTES;
+    assert_eq!(outcome, Err(ProposeError::TooLarge { bytes, limit }));
     assert_eq!(reader.applied(), before);
     let outcome = raft.propose(&RequestContext::default(), command()).await;
     assert!(outcome.is_ok());

@@ -14,7 +14,7 @@ use crate::types::{LogId, Peer, ServerId, SnapshotMeta, StoredMembership, Types}
 const MAGIC: [u8; 8] = *b"hrldsnap";
 const FORMAT: u16 = 1;
 /// Enough for thousands of servers. The length is checked before anything is allocated.
-const BODY_OCTETS_MAX: u32 = 1 << 20;
+const MAX_BODY_BYTES: u32 = 1 << 20;
 
 /// Failure to read the header. The snapshot is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub(crate) enum HeaderError {
     Format(u16),
     /// The header is corrupt.
     #[error("the snapshot header is damaged: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
 }
 
 /// Writes the header.
@@ -36,45 +36,45 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
     put_log_id(&mut body, meta.last_log_id.as_ref());
     put_membership(&mut body, &meta.last_membership)?;
     let length = u32::try_from(body.len()).ok();
-    let length = length.filter(|length| *length <= BODY_OCTETS_MAX);
+    let length = length.filter(|length| *length <= MAX_BODY_BYTES);
     let length = length.ok_or_else(|| io::Error::other("too many servers for a snapshot"))?;
-    let mut head = Vec::with_capacity(body.len() + 18);
-    head.extend_from_slice(&MAGIC);
-    head.extend_from_slice(&FORMAT.to_le_bytes());
-    head.extend_from_slice(&length.to_le_bytes());
-    head.extend_from_slice(&body);
-    let checksum = crc32c::crc32c(&head);
-    head.extend_from_slice(&checksum.to_le_bytes());
-    out.write_all(&head)
+    let mut header = Vec::with_capacity(body.len() + 18);
+    header.extend_from_slice(&MAGIC);
+    header.extend_from_slice(&FORMAT.to_le_bytes());
+    header.extend_from_slice(&length.to_le_bytes());
+    header.extend_from_slice(&body);
+    let checksum = crc32c::crc32c(&header);
+    header.extend_from_slice(&checksum.to_le_bytes());
+    out.write_all(&header)
 }
 
 /// Reads the header, leaving `input` at the start of the state.
 pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     let mut start = [0; 14];
     input.read_exact(&mut start)?;
-    let mut fields = Fields(&start);
+    let mut fields = FieldReader(&start);
     if fields.take::<8>()? != MAGIC {
-        return Err(HeaderError::Damaged("wrong magic number"));
+        return Err(HeaderError::Corrupt("wrong magic number"));
     }
     let format = fields.u16()?;
     if format != FORMAT {
         return Err(HeaderError::Format(format));
     }
     let length = u32::from_le_bytes(fields.take()?);
-    if length > BODY_OCTETS_MAX {
-        return Err(HeaderError::Damaged("its length exceeds the limit"));
+    if length > MAX_BODY_BYTES {
+        return Err(HeaderError::Corrupt("its length exceeds the limit"));
     }
     let mut body = Vec::new();
     let read = input.take(u64::from(length)).read_to_end(&mut body)?;
     if read as u64 != u64::from(length) {
-        return Err(HeaderError::Damaged("it is truncated"));
+        return Err(HeaderError::Corrupt("it is truncated"));
     }
     let mut checksum = [0; 4];
     input.read_exact(&mut checksum)?;
     if u32::from_le_bytes(checksum) != crc32c::crc32c_append(crc32c::crc32c(&start), &body) {
-        return Err(HeaderError::Damaged("the checksum does not match"));
+        return Err(HeaderError::Corrupt("the checksum does not match"));
     }
-    let mut fields = Fields(&body);
+    let mut fields = FieldReader(&body);
     Ok(SnapshotMeta {
         last_log_id: fields.log_id()?,
         last_membership: fields.membership()?,
@@ -120,14 +120,14 @@ fn put_count(out: &mut Vec<u8>, count: usize) -> io::Result<()> {
 }
 
 /// The unread remainder of a header.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], HeaderError> {
         let (taken, rest) = self
             .0
             .split_first_chunk::<N>()
-            .ok_or(HeaderError::Damaged("a field is truncated"))?;
+            .ok_or(HeaderError::Corrupt("a field is truncated"))?;
         self.0 = rest;
         Ok(*taken)
     }
@@ -140,14 +140,14 @@ impl Fields<'_> {
         Ok(ServerId(u128::from_le_bytes(self.take()?)))
     }
 
-    fn text(&mut self) -> Result<&str, HeaderError> {
+    fn string(&mut self) -> Result<&str, HeaderError> {
         let length = usize::from(self.u16()?);
         let (text, rest) = self
             .0
             .split_at_checked(length)
-            .ok_or(HeaderError::Damaged("a string is truncated"))?;
+            .ok_or(HeaderError::Corrupt("a string is truncated"))?;
         self.0 = rest;
-        std::str::from_utf8(text).map_err(|_| HeaderError::Damaged("a string is not valid UTF-8"))
+        std::str::from_utf8(text).map_err(|_| HeaderError::Corrupt("a string is not valid UTF-8"))
     }
 
     fn log_id(&mut self) -> Result<Option<LogId>, HeaderError> {
@@ -176,16 +176,16 @@ impl Fields<'_> {
         let mut peers = BTreeMap::new();
         for _ in 0..self.u16()? {
             let id = self.server()?;
-            let name = self.text()?.to_owned();
-            let address = self.text()?.parse();
-            let address = address.map_err(|_| HeaderError::Damaged("an address is invalid"))?;
+            let name = self.string()?.to_owned();
+            let address = self.string()?.parse();
+            let address = address.map_err(|_| HeaderError::Corrupt("an address is invalid"))?;
             peers.insert(id, Peer { name, address });
         }
         if configs.is_empty() && peers.is_empty() {
             return Ok(StoredMembership::new(log_id, Membership::default()));
         }
         let membership = Membership::new(configs, peers)
-            .map_err(|_| HeaderError::Damaged("a voter has no address"))?;
+            .map_err(|_| HeaderError::Corrupt("a voter has no address"))?;
         Ok(StoredMembership::new(log_id, membership))
     }
 }
@@ -221,28 +221,28 @@ pub(crate) mod tests {
         }
     }
 
-    fn written(meta: &SnapshotMeta) -> Vec<u8> {
-        let mut octets = Vec::new();
-        write(meta, &mut octets).unwrap();
-        octets
+    fn encode(meta: &SnapshotMeta) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write(meta, &mut bytes).unwrap();
+        bytes
     }
 
     #[test]
-    fn a_head_is_read_as_it_was_written() {
+    fn header_round_trips() {
         let empty = SnapshotMeta::default();
         for meta in [meta(9), empty] {
-            assert_eq!(read(&mut written(&meta).as_slice()).unwrap(), meta);
+            assert_eq!(read(&mut encode(&meta).as_slice()).unwrap(), meta);
         }
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_noticed() {
-        let octets = written(&meta(9));
-        for end in 0..octets.len() {
-            assert!(read(&mut &octets[..end]).is_err(), "cut at {end}");
+    fn every_truncation_and_bit_flip_is_detected() {
+        let bytes = encode(&meta(9));
+        for end in 0..bytes.len() {
+            assert!(read(&mut &bytes[..end]).is_err(), "cut at {end}");
         }
-        for bit in 0..octets.len() * 8 {
-            let mut damaged = octets.clone();
+        for bit in 0..bytes.len() * 8 {
+            let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert!(read(&mut damaged.as_slice()).is_err(), "bit {bit}");
         }

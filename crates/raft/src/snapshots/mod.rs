@@ -6,7 +6,7 @@
 //! **Invariant**: a file gets a snapshot's name only once it is complete and synced.
 
 mod header;
-mod kept;
+mod storage;
 
 use std::fs::File;
 use std::io;
@@ -22,12 +22,12 @@ use herald_store::State;
 
 use super::types::SnapshotMeta;
 
-pub(super) use kept::{Kept, LoadedSnapshot};
+pub(super) use storage::{LoadedSnapshot, SnapshotStore};
 
 /// A complete snapshot. Clones share the bytes. Once replaced, a file is removed only when no clone
 /// remains.
 #[derive(Clone, Debug)]
-pub(super) enum Image {
+pub(super) enum SnapshotImage {
     /// In memory (`-dev`, tests).
     Memory(Bytes),
     /// A file.
@@ -36,7 +36,7 @@ pub(super) enum Image {
 
 /// Failure to read a snapshot.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ImageError {
+pub(super) enum SnapshotError {
     /// The file cannot be opened.
     #[error("snapshot cannot be opened: {0}")]
     Open(#[from] io::Error),
@@ -48,17 +48,17 @@ pub(super) enum ImageError {
     Catalog(String),
     /// The snapshot does not match the metadata that came with it.
     #[error("it is a snapshot of another position, or of other servers")]
-    Another,
+    Mismatch,
 }
 
-impl Image {
+impl SnapshotImage {
     /// Opens a reader at the start of the snapshot.
     ///
     /// # Errors
     /// The file cannot be opened.
     pub(super) fn open(&self) -> io::Result<Box<dyn io::Read + Send>> {
         Ok(match self {
-            Self::Memory(octets) => Box::new(io::Cursor::new(octets.clone())),
+            Self::Memory(bytes) => Box::new(io::Cursor::new(bytes.clone())),
             Self::Disk(path) => Box::new(File::open(path.as_path())?),
         })
     }
@@ -67,9 +67,9 @@ impl Image {
     ///
     /// # Errors
     /// The file's metadata cannot be read.
-    pub(super) fn octets(&self) -> io::Result<u64> {
+    pub(super) fn size(&self) -> io::Result<u64> {
         match self {
-            Self::Memory(octets) => Ok(octets.len() as u64),
+            Self::Memory(bytes) => Ok(bytes.len() as u64),
             Self::Disk(path) => Ok(path.metadata()?.len()),
         }
     }
@@ -77,20 +77,20 @@ impl Image {
     /// Reads only the header. Blocks on the disk.
     ///
     /// # Errors
-    /// [`ImageError`].
-    pub(super) fn head(&self) -> Result<SnapshotMeta, ImageError> {
+    /// [`SnapshotError`].
+    pub(super) fn read_header(&self) -> Result<SnapshotMeta, SnapshotError> {
         Ok(header::read(&mut io::BufReader::new(self.open()?))?)
     }
 
     /// Reads the header and the state. Blocks on the disk.
     ///
     /// # Errors
-    /// [`ImageError`].
-    pub(super) fn read(&self) -> Result<(SnapshotMeta, State), ImageError> {
+    /// [`SnapshotError`].
+    pub(super) fn read(&self) -> Result<(SnapshotMeta, State), SnapshotError> {
         let mut input = io::BufReader::with_capacity(1 << 18, self.open()?);
         let meta = header::read(&mut input)?;
         let state = store::snapshot::read(&mut input);
-        let state = state.map_err(|error| ImageError::Catalog(error.to_string()))?;
+        let state = state.map_err(|error| SnapshotError::Catalog(error.to_string()))?;
         Ok((meta, state))
     }
 }
@@ -98,37 +98,37 @@ impl Image {
 /// A snapshot that is being received or written. If dropped unfinished, it leaves nothing behind.
 #[derive(Debug)]
 pub(super) struct PartialSnapshot {
-    to: To,
-    octets: u64,
-    octets_max: u64,
+    sink: Sink,
+    written: u64,
+    max_bytes: u64,
     /// The receive slot, for a snapshot from another server.
-    place: Option<Arc<Place>>,
+    slot: Option<Arc<ReceiveSlot>>,
 }
 
 #[derive(Debug)]
-enum To {
+enum Sink {
     /// In memory.
     Memory(Vec<u8>),
     /// A file with a temporary name.
-    Disk(Partial),
+    Disk(TempFile),
 }
 
 /// The slot for the one snapshot that may be received at a time.
 #[derive(Debug, Default)]
-struct Place {
+struct ReceiveSlot {
     /// Another transfer has taken over the slot.
-    lost: AtomicBool,
+    preempted: AtomicBool,
 }
 
 /// An unfinished file, which is removed on drop.
 #[derive(Debug)]
-struct Partial {
+struct TempFile {
     file: File,
     /// `None` once the file is complete.
     path: Option<PathBuf>,
 }
 
-impl Partial {
+impl TempFile {
     fn create(path: PathBuf) -> io::Result<Self> {
         let mut options = File::options();
         // It holds the same data as the log, so it is as private.
@@ -140,7 +140,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
             remove(path);
@@ -149,25 +149,25 @@ impl Drop for Partial {
 }
 
 impl io::Write for PartialSnapshot {
-    fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
-        let (length, limit) = (self.octets + octets.len() as u64, self.octets_max);
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let (length, limit) = (self.written + bytes.len() as u64, self.max_bytes);
         if length > limit {
             let text = format!("a snapshot of more than {limit} octets");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
-        self.hold()?;
-        let written = match &mut self.to {
-            To::Memory(kept) => kept.write(octets),
-            To::Disk(partial) => partial.file.write(octets),
+        self.ensure_not_preempted()?;
+        let written = match &mut self.sink {
+            Sink::Memory(buffer) => buffer.write(bytes),
+            Sink::Disk(partial) => partial.file.write(bytes),
         }?;
-        self.octets += written as u64;
+        self.written += written as u64;
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        match &mut self.to {
-            To::Memory(_) => Ok(()),
-            To::Disk(partial) => partial.file.flush(),
+        match &mut self.sink {
+            Sink::Memory(_) => Ok(()),
+            Sink::Disk(partial) => partial.file.flush(),
         }
     }
 }
@@ -177,35 +177,35 @@ impl PartialSnapshot {
     #[cfg(test)]
     pub(super) fn in_memory() -> Self {
         Self {
-            to: To::Memory(Vec::new()),
-            octets: 0,
-            octets_max: u64::MAX,
-            place: None,
+            sink: Sink::Memory(Vec::new()),
+            written: 0,
+            max_bytes: u64::MAX,
+            slot: None,
         }
     }
 
     /// Syncs the snapshot and returns it as complete. It keeps its temporary name until
-    /// [`Kept::keep`].
+    /// [`SnapshotStore::persist`].
     ///
     /// # Errors
     /// The disk is full or failed, or another transfer has taken over.
-    pub(super) fn finish(self) -> io::Result<Image> {
-        self.hold()?;
-        Ok(match self.to {
-            To::Memory(octets) => Image::Memory(octets.into()),
-            To::Disk(mut partial) => {
+    pub(super) fn finish(self) -> io::Result<SnapshotImage> {
+        self.ensure_not_preempted()?;
+        Ok(match self.sink {
+            Sink::Memory(bytes) => SnapshotImage::Memory(bytes.into()),
+            Sink::Disk(mut partial) => {
                 partial.file.sync_all()?;
                 let path = partial.path.take();
-                Image::Disk(Arc::new(
+                SnapshotImage::Disk(Arc::new(
                     path.expect("the path is set until the file is finished"),
                 ))
             }
         })
     }
 
-    fn hold(&self) -> io::Result<()> {
-        match &self.place {
-            Some(place) if place.lost.load(Ordering::Relaxed) => {
+    fn ensure_not_preempted(&self) -> io::Result<()> {
+        match &self.slot {
+            Some(slot) if slot.preempted.load(Ordering::Relaxed) => {
                 Err(io::Error::other("the leader sends another snapshot now"))
             }
             _ => Ok(()),
@@ -217,7 +217,11 @@ impl PartialSnapshot {
 ///
 /// # Errors
 /// The disk is full, or fails.
-pub(super) fn write(meta: &SnapshotMeta, state: &State, out: PartialSnapshot) -> io::Result<Image> {
+pub(super) fn write(
+    meta: &SnapshotMeta,
+    state: &State,
+    out: PartialSnapshot,
+) -> io::Result<SnapshotImage> {
     let mut out = io::BufWriter::with_capacity(1 << 18, out);
     header::write(meta, &mut out)?;
     store::snapshot::write(state, &mut out)?;

@@ -9,25 +9,25 @@
 //! **Invariant**: an entry that cannot be applied stops Raft on this server, with nothing of its
 //! batch published. Reads continue.
 
+mod applied_bytes;
 mod recovery;
 mod thread;
-mod volume;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use applied_bytes::AppliedBytes;
 use futures_util::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use recovery::Position;
+use recovery::AppliedPosition;
 use thread::{ApplyThread, CommittedEntry};
 use tokio::sync::{Notify, watch};
-use volume::Volume;
 
 use herald_base::clock;
 use herald_base::metrics::Metrics;
@@ -36,20 +36,20 @@ use herald_store::{State, Writer};
 use herald_types::Index;
 
 use super::lock;
-use super::log_store::is_full;
-use super::snapshots::{Image, ImageError, Kept, LoadedSnapshot, write};
-use super::types::{LogId, Reply, SnapshotMeta, StoredMembership, Types};
+use super::log_store::is_disk_full;
+use super::snapshots::{LoadedSnapshot, SnapshotError, SnapshotImage, SnapshotStore, write};
+use super::types::{ApplyResult, LogId, SnapshotMeta, StoredMembership, Types};
 
 pub(super) use recovery::recover;
 
 /// Maximum entries applied and published together.
-const BATCH_LENGTH_MAX: usize = 512;
+const MAX_BATCH_LENGTH: usize = 512;
 /// Initial delay before a failed snapshot operation is retried. It doubles with each attempt.
-const RETRY_MIN: Duration = Duration::from_secs(1);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay between retries.
-const RETRY_MAX: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum delay on a full disk, where each attempt takes space that the log needs.
-const ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
+const MAX_DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The progress and the metrics of the state machine.
 #[derive(Clone, Debug)]
@@ -57,10 +57,10 @@ pub(super) struct ApplyProgress {
     /// The index up to which everything is applied and published.
     pub(super) applied: watch::Sender<Index>,
     /// Notified when enough has been applied that a snapshot may be due.
-    pub(super) grown: Arc<Notify>,
-    volume: Arc<Mutex<Volume>>,
+    pub(super) compaction_check: Arc<Notify>,
+    applied_bytes: Arc<Mutex<AppliedBytes>>,
     snapshot_seconds: Histogram,
-    snapshot_octets: Arc<AtomicU64>,
+    snapshot_bytes: Arc<AtomicU64>,
     snapshot_failures: Counter,
     commands: Counter,
     apply_seconds: Histogram,
@@ -68,24 +68,24 @@ pub(super) struct ApplyProgress {
 
 impl ApplyProgress {
     pub(super) fn new(metrics: &Metrics) -> Self {
-        let snapshot_octets = Arc::<AtomicU64>::default();
-        let shown = Arc::clone(&snapshot_octets);
+        let snapshot_bytes = Arc::<AtomicU64>::default();
+        let gauge_value = Arc::clone(&snapshot_bytes);
         #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
-        metrics.show(
+        metrics.register_gauge_fn(
             "raft_snapshot_octets",
             "Size of the latest snapshot taken by this server",
-            move || shown.load(Ordering::Relaxed) as f64,
+            move || gauge_value.load(Ordering::Relaxed) as f64,
         );
         Self {
             applied: watch::channel(Index::ZERO).0,
-            grown: Arc::default(),
-            volume: Arc::default(),
+            compaction_check: Arc::default(),
+            applied_bytes: Arc::default(),
             snapshot_seconds: metrics.register(
                 "raft_snapshot_seconds",
                 "Time to take one snapshot",
                 Histogram::new(exponential_buckets(0.001, 4.0, 10)),
             ),
-            snapshot_octets,
+            snapshot_bytes,
             snapshot_failures: metrics.register(
                 "raft_snapshot_failures",
                 "Failed attempts to write or install a snapshot; each is retried",
@@ -106,8 +106,8 @@ impl ApplyProgress {
 
     /// Locks the tracker of applied bytes. Check it again at every notification, since openraft
     /// ignores a snapshot request while it is taking one.
-    pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
-        lock(&self.volume)
+    pub(super) fn applied_bytes(&self) -> MutexGuard<'_, AppliedBytes> {
+        lock(&self.applied_bytes)
     }
 }
 
@@ -115,8 +115,8 @@ impl ApplyProgress {
 #[derive(Debug)]
 pub(super) struct StateMachine {
     thread: ApplyThread,
-    kept: Kept,
-    told: ApplyProgress,
+    snapshots: SnapshotStore,
+    progress: ApplyProgress,
     applied: Option<LogId>,
     membership: StoredMembership,
 }
@@ -128,20 +128,20 @@ impl StateMachine {
     /// The thread cannot be spawned.
     pub(super) fn start(
         writer: Writer,
-        position: Position,
-        kept: Kept,
-        told: ApplyProgress,
+        position: AppliedPosition,
+        snapshots: SnapshotStore,
+        progress: ApplyProgress,
         tasks: &Tasks,
     ) -> io::Result<Self> {
-        let thread = ApplyThread::start(writer, told.clone(), tasks)?;
-        told.applied.send_replace(index_of(position.applied));
-        told.commands.inc_by(position.commands);
-        *told.volume() = position.volume;
-        told.grown.notify_one();
+        let thread = ApplyThread::start(writer, progress.clone(), tasks)?;
+        progress.applied.send_replace(index_of(position.applied));
+        progress.commands.inc_by(position.commands);
+        *progress.applied_bytes() = position.applied_bytes;
+        progress.compaction_check.notify_one();
         Ok(Self {
             thread,
-            kept,
-            told,
+            snapshots,
+            progress,
             applied: position.applied,
             membership: position.membership,
         })
@@ -153,7 +153,7 @@ impl StateMachine {
     ) -> io::Result<()> {
         let mut committed = Vec::with_capacity(batch.len());
         let mut responders = Vec::with_capacity(batch.len());
-        let (mut last, mut membership, mut octets) = (self.applied, None, 0);
+        let (mut last, mut membership, mut bytes) = (self.applied, None, 0);
         for item in batch {
             let (entry, responder) = item?;
             let command = match entry.payload {
@@ -163,7 +163,7 @@ impl StateMachine {
                     None
                 }
                 EntryPayload::Normal(proposal) => {
-                    octets += proposal.0.len() as u64;
+                    bytes += proposal.0.len() as u64;
                     Some(proposal.0)
                 }
             };
@@ -179,19 +179,19 @@ impl StateMachine {
         }
         for (responder, outcome) in responders.into_iter().zip(outcomes) {
             if let Some(responder) = responder {
-                responder.send(Reply(outcome));
+                responder.send(ApplyResult(outcome));
             }
         }
-        if self.told.volume().add(index_of(last), octets) {
-            self.told.grown.notify_one();
+        if self.progress.applied_bytes().add(index_of(last), bytes) {
+            self.progress.compaction_check.notify_one();
         }
         Ok(())
     }
 }
 
 impl RaftStateMachine<Types> for StateMachine {
-    type SnapshotData = Image;
-    type SnapshotBuilder = Builder;
+    type SnapshotData = SnapshotImage;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
@@ -201,34 +201,38 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let mut batches = entries.ready_chunks(BATCH_LENGTH_MAX);
+        let mut batches = entries.ready_chunks(MAX_BATCH_LENGTH);
         while let Some(batch) = batches.next().await {
             self.apply_batch(batch).await?;
         }
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder {
             meta: SnapshotMeta {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),
             },
             // Matches `applied`, since nothing is applied while this runs.
             state: self.thread.state().await,
-            kept: self.kept.clone(),
-            told: self.told.clone(),
+            snapshots: self.snapshots.clone(),
+            progress: self.progress.clone(),
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Image) -> io::Result<()> {
-        let (kept, expected) = (self.kept.clone(), meta.clone());
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotImage,
+    ) -> io::Result<()> {
+        let (snapshots, expected) = (self.snapshots.clone(), meta.clone());
         let image = snapshot.clone();
         let load = move || {
-            let (meta, state) = match kept.take_checked(&expected) {
+            let (meta, state) = match snapshots.take_verified(&expected) {
                 Some(LoadedSnapshot { meta, state }) => (meta, state),
                 None => image.read().map_err(|error| match error {
-                    ImageError::Open(error) => error,
+                    SnapshotError::Open(error) => error,
                     error => io::Error::new(io::ErrorKind::InvalidData, error.to_string()),
                 })?,
             };
@@ -246,57 +250,65 @@ impl RaftStateMachine<Types> for StateMachine {
                 io::ErrorKind::InvalidData | io::ErrorKind::NotFound
             )
         };
-        let (read, state) = retry(&self.told, is_fatal, load).await?;
-        let kept = self.kept.clone();
-        let keep = move || kept.keep(&read, snapshot.clone());
-        retry(&self.told, is_fatal, keep).await?;
+        let (read, state) = retry(&self.progress, is_fatal, load).await?;
+        let snapshots = self.snapshots.clone();
+        let persist = move || snapshots.persist(&read, snapshot.clone());
+        retry(&self.progress, is_fatal, persist).await?;
         let index = index_of(meta.last_log_id);
         self.thread.install(index, state).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.told.volume().begin_snapshot();
+        self.progress.applied_bytes().begin_snapshot();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Image>>> {
-        let newest = self.kept.newest();
-        Ok(newest.map(|(meta, snapshot)| SnapshotOf::<Types, Image> { meta, snapshot }))
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<Types, SnapshotImage>>> {
+        let newest = self.snapshots.latest();
+        Ok(newest.map(|(meta, snapshot)| SnapshotOf::<Types, SnapshotImage> { meta, snapshot }))
     }
 }
 
 /// Writes a snapshot of the state at one instant, while entries continue to be applied.
 #[derive(Debug)]
-pub(super) struct Builder {
+pub(super) struct SnapshotBuilder {
     meta: SnapshotMeta,
     /// `None` if the apply thread has exited.
     state: Option<Arc<State>>,
-    kept: Kept,
-    told: ApplyProgress,
+    snapshots: SnapshotStore,
+    progress: ApplyProgress,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
-    type SnapshotData = Image;
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    type SnapshotData = SnapshotImage;
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Image>> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, SnapshotImage>> {
         let stopped = || io::Error::other("the apply thread has exited");
         let state = self.state.take().ok_or_else(stopped)?;
-        let (meta, kept, told) = (self.meta.clone(), self.kept.clone(), self.told.clone());
+        let (meta, snapshots, progress) = (
+            self.meta.clone(),
+            self.snapshots.clone(),
+            self.progress.clone(),
+        );
         // Slightly inexact: the few bytes applied since the state was captured count as covered.
-        told.volume().begin_snapshot();
+        progress.applied_bytes().begin_snapshot();
         let build = move || {
             let start = clock::monotonic();
-            kept.check_room()?;
-            let image = write(&meta, &state, kept.outgoing()?)?;
-            let snapshot = kept.keep(&meta, image.clone());
-            let snapshot = snapshot.inspect_err(|_| Kept::discard(&image))?;
-            let octets = snapshot.octets()?;
-            told.snapshot_octets.store(octets, Ordering::Relaxed);
-            told.snapshot_seconds.observe(start.elapsed().as_secs_f64());
+            snapshots.ensure_disk_space()?;
+            let image = write(&meta, &state, snapshots.begin_write()?)?;
+            let snapshot = snapshots.persist(&meta, image.clone());
+            let snapshot = snapshot.inspect_err(|_| SnapshotStore::discard(&image))?;
+            let bytes = snapshot.size()?;
+            progress.snapshot_bytes.store(bytes, Ordering::Relaxed);
+            progress
+                .snapshot_seconds
+                .observe(start.elapsed().as_secs_f64());
             let meta = meta.clone();
-            Ok::<_, io::Error>(SnapshotOf::<Types, Image> { meta, snapshot })
+            Ok::<_, io::Error>(SnapshotOf::<Types, SnapshotImage> { meta, snapshot })
         };
         // The log has everything that the snapshot would, so no failure is fatal.
-        retry(&self.told, |_| false, build).await
+        retry(&self.progress, |_| false, build).await
     }
 }
 
@@ -307,7 +319,7 @@ async fn retry<T: Send + 'static>(
     is_fatal: fn(&io::Error) -> bool,
     work: impl Fn() -> io::Result<T> + Send + Sync + 'static,
 ) -> io::Result<T> {
-    let (work, mut pause) = (Arc::new(work), RETRY_MIN);
+    let (work, mut delay) = (Arc::new(work), MIN_RETRY_DELAY);
     loop {
         let work = Arc::clone(&work);
         let error = match tokio::task::spawn_blocking(move || work()).await? {
@@ -315,14 +327,14 @@ async fn retry<T: Send + 'static>(
             done => return done,
         };
         progress.snapshot_failures.inc();
-        tracing::warn!("a snapshot has failed, next attempt in {pause:?}: {error}");
-        tokio::time::sleep(pause).await;
-        let longest = if is_full(&error) {
-            ROOM_PAUSE_MAX
+        tracing::warn!("a snapshot has failed, next attempt in {delay:?}: {error}");
+        tokio::time::sleep(delay).await;
+        let max_delay = if is_disk_full(&error) {
+            MAX_DISK_FULL_RETRY_DELAY
         } else {
-            RETRY_MAX
+            MAX_RETRY_DELAY
         };
-        pause = longest.min(pause * 2);
+        delay = max_delay.min(delay * 2);
     }
 }
 

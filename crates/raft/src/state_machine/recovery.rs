@@ -11,28 +11,28 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
 
 use herald_base::clock;
-use herald_store::{Command, Corrupt, State, Writer, stored};
+use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;
 
-use super::volume::Volume;
+use super::applied_bytes::AppliedBytes;
 use crate::log_store::LogStore;
 use crate::snapshots::LoadedSnapshot;
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// Maximum decoded chunks of the log waiting to be applied.
-const PORTIONS_MAX: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// Commands with their log indexes.
-type Portion = Vec<(Index, Command)>;
+type Chunk = Vec<(Index, Command)>;
 
 /// A state machine's position in the log.
 #[derive(Debug, Default)]
-pub(crate) struct Position {
+pub(crate) struct AppliedPosition {
     pub(super) applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     /// The number of commands since the latest snapshot.
     pub(super) commands: u64,
-    pub(super) volume: Volume,
+    pub(super) applied_bytes: AppliedBytes,
 }
 
 /// Restores the state and publishes it.
@@ -43,8 +43,8 @@ pub(crate) async fn recover(
     writer: Writer,
     loaded: Option<LoadedSnapshot>,
     log: &mut LogStore,
-) -> io::Result<(Writer, Position)> {
-    let mut position = Position::default();
+) -> io::Result<(Writer, AppliedPosition)> {
+    let mut position = AppliedPosition::default();
     let mut state = State::default();
     if let Some(loaded) = loaded {
         position.applied = loaded.meta.last_log_id;
@@ -55,21 +55,21 @@ pub(crate) async fn recover(
     if position.applied.max(committed).is_none() {
         return Ok((writer, position));
     }
-    let (portions, queue) = mpsc::channel(PORTIONS_MAX);
+    let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
-    let read = read(log, committed, &mut position, &portions).await;
-    drop(portions);
+    let read = read_log(log, committed, &mut position, &chunks).await;
+    drop(chunks);
     // If both fail, the apply failure is the root cause.
     let writer = applying.await.map_err(io::Error::other)??;
     read.map(|()| (writer, position))
 }
 
 /// Sends the entries after `position`, up to `committed`, to be applied, and advances `position`.
-async fn read(
+async fn read_log(
     log: &mut LogStore,
     committed: Option<LogId>,
-    position: &mut Position,
-    portions: &mpsc::Sender<Portion>,
+    position: &mut AppliedPosition,
+    chunks: &mpsc::Sender<Chunk>,
 ) -> io::Result<()> {
     let after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
     let (mut next, end) = (after(position.applied), after(committed));
@@ -81,18 +81,18 @@ async fn read(
             )));
         }
         next += entries.len() as u64;
-        let portion = entries.into_iter().map(|entry| position.step(entry));
-        let portion = portion.filter_map(Result::transpose);
-        let portion = portion.collect::<io::Result<Portion>>()?;
+        let chunk = entries.into_iter().map(|entry| position.advance(entry));
+        let chunk = chunk.filter_map(Result::transpose);
+        let chunk = chunk.collect::<io::Result<Chunk>>()?;
         let gone = |_| io::Error::other("the thread that applies the log has exited");
-        portions.send(portion).await.map_err(gone)?;
+        chunks.send(chunk).await.map_err(gone)?;
     }
     Ok(())
 }
 
-impl Position {
+impl AppliedPosition {
     /// Advances to `entry`, and returns its command if it has one.
-    fn step(&mut self, entry: Entry) -> io::Result<Option<(Index, Command)>> {
+    fn advance(&mut self, entry: Entry) -> io::Result<Option<(Index, Command)>> {
         let index = Index(entry.log_id.index);
         self.applied = Some(entry.log_id);
         match entry.payload {
@@ -103,7 +103,7 @@ impl Position {
             }
             EntryPayload::Normal(proposal) => {
                 self.commands += 1;
-                self.volume.add(index, proposal.0.len() as u64);
+                self.applied_bytes.add(index, proposal.0.len() as u64);
                 Ok(Some((index, decode(index, &proposal.0)?)))
             }
         }
@@ -114,18 +114,20 @@ impl Position {
 ///
 /// # Errors
 /// The command is corrupt, or from a newer release.
-pub(super) fn decode(index: Index, octets: &[u8]) -> io::Result<Command> {
-    let command = stored::decode(octets);
-    command.map_err(|error| useless(&format!("entry {index} of the log cannot be read: {error}")))
+pub(super) fn decode(index: Index, bytes: &[u8]) -> io::Result<Command> {
+    let command = stored::decode(bytes);
+    command.map_err(|error| {
+        unrecoverable(&format!("entry {index} of the log cannot be read: {error}"))
+    })
 }
 
 /// Applies every chunk in `queue`, then publishes the result.
-fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Portion>) -> io::Result<Writer> {
+fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Chunk>) -> io::Result<Writer> {
     let start = clock::monotonic();
-    let corrupt = |corrupt: Corrupt| useless(&corrupt.to_string());
+    let corrupt = |corrupt: CorruptState| unrecoverable(&corrupt.to_string());
     let mut recovery = writer.recover(state).map_err(corrupt)?;
-    while let Some(portion) = queue.blocking_recv() {
-        recovery.apply(portion).map_err(corrupt)?;
+    while let Some(chunk) = queue.blocking_recv() {
+        recovery.apply(chunk).map_err(corrupt)?;
     }
     tracing::debug!("the log was applied in {:?}", start.elapsed());
     let start = clock::monotonic();
@@ -135,9 +137,9 @@ fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Portion>) -> io
 }
 
 /// Returns an error that says why the server cannot start, and what to do about it.
-fn useless(what: &str) -> io::Error {
+fn unrecoverable(cause: &str) -> io::Error {
     io::Error::other(format!(
-        "{what}; start the release that the other servers run, or, if this is it, move the directory \
+        "{cause}; start the release that the other servers run, or, if this is it, move the directory \
          raft in the data directory away: the server then gets everything from the others"
     ))
 }

@@ -37,7 +37,7 @@ pub(super) struct ApplyThread {
     work: mpsc::Sender<Work>,
 }
 
-fn ended<E>(_: E) -> io::Error {
+fn thread_exited<E>(_: E) -> io::Error {
     io::Error::other("the apply thread has exited")
 }
 
@@ -46,13 +46,17 @@ impl ApplyThread {
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub(super) fn start(writer: Writer, told: ApplyProgress, tasks: &Tasks) -> io::Result<Self> {
+    pub(super) fn start(
+        writer: Writer,
+        progress: ApplyProgress,
+        tasks: &Tasks,
+    ) -> io::Result<Self> {
         // The state machine awaits each piece of work, so there is never more than one.
         let (work, mut queue) = mpsc::channel(1);
-        let mut applier = Applier { writer, told };
+        let mut applier = Applier { writer, progress };
         tasks.spawn_thread("herald-apply", move || {
             while let Some(work) = queue.blocking_recv() {
-                applier.work(work);
+                applier.handle(work);
             }
         })?;
         Ok(Self { work })
@@ -63,7 +67,7 @@ impl ApplyThread {
     /// # Errors
     /// An entry cannot be applied; nothing of the batch is published.
     pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
-        self.ask(|answer| Work::Apply(batch, answer)).await?
+        self.call(|reply| Work::Apply(batch, reply)).await?
     }
 
     /// Replaces the whole state with the one at `index`.
@@ -72,34 +76,34 @@ impl ApplyThread {
     /// The state is not newer than the current one.
     pub(super) async fn install(&self, index: Index, state: State) -> io::Result<()> {
         let state = Box::new(state);
-        self.ask(|answer| Work::Install(index, state, answer))
+        self.call(|reply| Work::Install(index, state, reply))
             .await?
     }
 
     /// Returns the applied state, or `None` if the thread has exited.
     pub(super) async fn state(&self) -> Option<Arc<State>> {
-        self.ask(Work::State).await.ok()
+        self.call(Work::State).await.ok()
     }
 
-    async fn ask<T>(&self, work: impl FnOnce(oneshot::Sender<T>) -> Work) -> io::Result<T> {
-        let (sender, answer) = oneshot::channel();
-        self.work.send(work(sender)).await.map_err(ended)?;
-        answer.await.map_err(ended)
+    async fn call<T>(&self, work: impl FnOnce(oneshot::Sender<T>) -> Work) -> io::Result<T> {
+        let (sender, reply) = oneshot::channel();
+        self.work.send(work(sender)).await.map_err(thread_exited)?;
+        reply.await.map_err(thread_exited)
     }
 }
 
 struct Applier {
     writer: Writer,
-    told: ApplyProgress,
+    progress: ApplyProgress,
 }
 
 impl Applier {
-    fn work(&mut self, work: Work) {
+    fn handle(&mut self, work: Work) {
         // The caller may have been cancelled.
         match work {
-            Work::Apply(batch, answer) => drop(answer.send(self.apply(batch))),
-            Work::Install(index, state, answer) => drop(answer.send(self.install(index, *state))),
-            Work::State(answer) => drop(answer.send(self.writer.state())),
+            Work::Apply(batch, reply) => drop(reply.send(self.apply(batch))),
+            Work::Install(index, state, reply) => drop(reply.send(self.install(index, *state))),
+            Work::State(reply) => drop(reply.send(self.writer.state())),
         }
     }
 
@@ -109,20 +113,20 @@ impl Applier {
         let is_command: Vec<_> = batch.iter().map(|entry| entry.command.is_some()).collect();
         let mut commands = Vec::with_capacity(batch.len());
         for CommittedEntry { index, command } in batch {
-            let Some(octets) = command else { continue };
-            commands.push((index, decode(index, &octets)?));
+            let Some(bytes) = command else { continue };
+            commands.push((index, decode(index, &bytes)?));
         }
         let outcomes = if commands.is_empty() {
             Vec::new()
         } else {
             let outcomes = self.writer.apply(commands);
-            outcomes.map_err(|corrupt| stop(corrupt.to_string()))?
+            outcomes.map_err(|corrupt| fatal_error(corrupt.to_string()))?
         };
-        self.told.commands.inc_by(outcomes.len() as u64);
+        self.progress.commands.inc_by(outcomes.len() as u64);
         let seconds = start.elapsed().as_secs_f64();
-        self.told.apply_seconds.observe(seconds);
+        self.progress.apply_seconds.observe(seconds);
         if let Some(last) = last {
-            self.told.applied.send_replace(last);
+            self.progress.applied.send_replace(last);
         }
         let mut outcomes = outcomes.into_iter();
         let each = is_command.into_iter();
@@ -135,15 +139,15 @@ impl Applier {
         // The indexes are equal if there was no command in between, and then so are the states.
         if state.applied() > self.writer.applied() {
             let installed = self.writer.install(state);
-            installed.map_err(|corrupt| stop(corrupt.to_string()))?;
+            installed.map_err(|corrupt| fatal_error(corrupt.to_string()))?;
         }
-        self.told.applied.send_replace(index);
+        self.progress.applied.send_replace(index);
         Ok(())
     }
 }
 
 /// Logs a fatal apply error with its remedy, and returns it.
-pub(super) fn stop(what: String) -> io::Error {
+pub(super) fn fatal_error(what: String) -> io::Error {
     tracing::error!(
         "{what}; this server takes no more writes and goes on answering from memory. Run the \
          release that the other servers run; if it is the same, move this server's data directory \

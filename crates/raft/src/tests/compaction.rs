@@ -8,7 +8,7 @@ use herald_types::{Address, Check, CheckType, Meta, Node, Status as Health};
 use super::*;
 
 /// Returns a command that registers a check with an output of the given size.
-fn long_result(octets: usize) -> Command {
+fn large_command(bytes: usize) -> Command {
     let node = Node {
         id: None,
         name: "one".parse().unwrap(),
@@ -21,11 +21,11 @@ fn long_result(octets: usize) -> Command {
         name: "".into(),
         status: Health::Passing,
         notes: "".into(),
-        output: "x".repeat(octets).into(),
+        output: "x".repeat(bytes).into(),
         service_id: None,
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     };
     let registration = Registration {
         node,
@@ -40,16 +40,16 @@ fn long_result(octets: usize) -> Command {
 }
 
 #[tokio::test]
-async fn a_few_long_entries_do_not_make_the_log_long() {
+async fn few_large_entries_trigger_compaction() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let context = RequestContext::default();
-    let library = &leader.raft.node.core.library;
+    let raft = &leader.raft.node.core.openraft;
     // Far fewer entries than the entry limit retains.
     let mut written = 0;
-    while library.metrics().borrow_watched().purged.is_none() {
+    while raft.metrics().borrow_watched().purged.is_none() {
         assert!(written < 100, "nothing is purged");
-        let outcome = leader.raft.propose(&context, long_result(3 << 20)).await;
+        let outcome = leader.raft.propose(&context, large_command(3 << 20)).await;
         assert!(
             matches!(outcome, Ok(Outcome::Applied { .. })),
             "{outcome:?}"

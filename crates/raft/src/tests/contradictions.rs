@@ -10,7 +10,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{Membership, StoredMembership};
 
 use super::*;
-use crate::peer::Answers as _;
+use crate::peer::PeerService as _;
 use crate::types::Types;
 
 const STRANGER: ServerId = ServerId(9);
@@ -21,7 +21,7 @@ fn position(term: u64, index: u64) -> LogIdOf<Types> {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_cannot_be_read_is_not_installed() {
+async fn unreadable_snapshot_is_not_installed() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let before = leader.write().await;
@@ -37,22 +37,22 @@ async fn a_snapshot_that_cannot_be_read_is_not_installed() {
     };
     let node = &leader.raft.node;
     for _ in 0..2 {
-        let mut incoming = node.incoming(STRANGER).unwrap();
+        let mut incoming = node.begin_snapshot(STRANGER).unwrap();
         incoming.write_all(b"no snapshot at all").unwrap();
         let image = incoming.finish().unwrap();
-        let refused = node.install(vote, meta.clone(), image).await;
-        assert!(refused.is_err(), "{refused:?}");
+        let rejected = node.install_snapshot(vote, meta.clone(), image).await;
+        assert!(rejected.is_err(), "{rejected:?}");
     }
     assert!(leader.write().await > before);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn entries_that_contradict_what_is_committed_are_refused() {
+async fn entries_that_contradict_the_committed_log_are_rejected() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let before = leader.write().await;
-    let metrics = leader.raft.node.core.library.metrics();
+    let metrics = leader.raft.node.core.openraft.metrics();
     let committed = metrics.borrow_watched().local_committed.unwrap();
     let term = committed.leader_id.term + 1;
     let request = AppendEntriesRequest::<Types> {
@@ -61,14 +61,14 @@ async fn entries_that_contradict_what_is_committed_are_refused() {
         entries: Vec::new(),
         leader_commit: None,
     };
-    let refused = leader.raft.node.append(request).await;
-    assert!(refused.is_err(), "{refused:?}");
+    let rejected = leader.raft.node.append(request).await;
+    assert!(rejected.is_err(), "{rejected:?}");
     assert!(leader.write().await > before);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn nobody_but_a_voter_is_handed_the_lead() {
+async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
@@ -77,22 +77,22 @@ async fn nobody_but_a_voter_is_handed_the_lead() {
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
     let mut request = openraft::raft::VoteRequest::new(vote, Some(position(term, 1_000)));
     request.leadership_transfer = true;
-    let refused = follower.raft.node.vote(request, false).await;
-    assert!(refused.is_err(), "{refused:?}");
-    assert_eq!(follower.raft.node.newest().term, term);
+    let rejected = follower.raft.node.vote(request, false).await;
+    assert!(rejected.is_err(), "{rejected:?}");
+    assert_eq!(follower.raft.node.log_position().term, term);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_vote_alone_makes_no_log() {
-    let network = Simulated::new(seed());
+async fn voting_does_not_initialize_the_log() {
+    let network = SimulatedNetwork::new(seed());
     let server = TestServer::start(config(1, None), &network).await.unwrap();
     let node = &server.raft.node;
     let vote = VoteOf::<Types>::new(1, STRANGER);
     let request = openraft::raft::VoteRequest::new(vote, Some(position(0, 0)));
-    let answer = node.vote(request, false).await.unwrap();
-    assert!(answer.vote_granted);
+    let response = node.vote(request, false).await.unwrap();
+    assert!(response.vote_granted);
     assert!(!node.is_initialized());
-    assert_eq!(node.newest().term, 1);
+    assert_eq!(node.log_position().term, 1);
     server.stop().await;
 }

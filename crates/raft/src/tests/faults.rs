@@ -3,10 +3,10 @@
 use super::*;
 
 /// Longer than several elections.
-const ELECTIONS: Duration = Duration::from_secs(4);
+const SEVERAL_ELECTIONS: Duration = Duration::from_secs(4);
 
 #[tokio::test]
-async fn a_leader_on_its_own_answers_no_fresh_read_and_takes_no_write() {
+async fn isolated_leader_rejects_fresh_reads_and_writes() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     let before = cluster.leader().await.write().await;
@@ -17,25 +17,29 @@ async fn a_leader_on_its_own_answers_no_fresh_read_and_takes_no_write() {
         .partition(|server| server.id() != old);
     let alone = alone[0];
     eventually("it notices that it is alone", async || {
-        !alone.status().leads()
+        !alone.status().is_leader()
     })
     .await;
     eventually("another one leads", async || {
-        others.iter().any(|server| server.status().leads())
+        others.iter().any(|server| server.status().is_leader())
     })
     .await;
     let index = others[0].write().await;
     assert!(index > before);
     let (leased, confirmed, written) = tokio::join!(
-        alone.raft.fresh(Consistency::Default),
-        alone.raft.fresh(Consistency::Consistent),
+        alone.raft.wait_until_fresh(Consistency::Default),
+        alone.raft.wait_until_fresh(Consistency::Consistent),
         alone.propose(),
     );
-    assert_eq!(leased, Err(FreshError::NoLeader));
-    assert_eq!(confirmed, Err(FreshError::NoLeader));
+    assert_eq!(leased, Err(FreshnessError::NoLeader));
+    assert_eq!(confirmed, Err(FreshnessError::NoLeader));
     assert_eq!(written, Err(ProposeError::NoLeader));
     // It still serves stale reads.
-    let stale = alone.raft.fresh(Consistency::Stale).await.unwrap();
+    let stale = alone
+        .raft
+        .wait_until_fresh(Consistency::Stale)
+        .await
+        .unwrap();
     assert!((before..index).contains(&stale));
     assert_eq!(alone.status().leader, None);
     cluster.network.heal();
@@ -50,7 +54,7 @@ async fn a_leader_on_its_own_answers_no_fresh_read_and_takes_no_write() {
 }
 
 #[tokio::test]
-async fn a_write_is_held_until_another_server_leads() {
+async fn write_waits_for_a_new_leader() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     let mut others = cluster.servers.iter().filter(|server| server.id() != old);
@@ -69,7 +73,7 @@ async fn a_write_is_held_until_another_server_leads() {
 }
 
 #[tokio::test]
-async fn who_cannot_hear_the_leader_does_not_disturb_it() {
+async fn follower_cut_off_from_the_leader_does_not_disrupt_it() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
@@ -79,7 +83,7 @@ async fn who_cannot_hear_the_leader_does_not_disturb_it() {
         .find(|server| server.id() != leader)
         .unwrap();
     cluster.network.cut(leader, deaf.id());
-    tokio::time::sleep(ELECTIONS).await;
+    tokio::time::sleep(SEVERAL_ELECTIONS).await;
     assert_eq!(deaf.status().leader, None);
     let now = cluster.leader().await;
     assert_eq!((now.id(), now.status().term), (leader, term));
@@ -91,7 +95,7 @@ async fn who_cannot_hear_the_leader_does_not_disturb_it() {
 }
 
 #[tokio::test]
-async fn a_leader_that_hears_nobody_is_replaced_without_endless_elections() {
+async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
@@ -106,11 +110,11 @@ async fn a_leader_that_hears_nobody_is_replaced_without_endless_elections() {
         .filter(|one| one.id() != old)
         .collect();
     eventually("another one leads", async || {
-        others.iter().any(|server| server.status().leads())
+        others.iter().any(|server| server.status().is_leader())
     })
     .await;
     others[0].write().await;
-    tokio::time::sleep(ELECTIONS).await;
+    tokio::time::sleep(SEVERAL_ELECTIONS).await;
     let terms = cluster.servers.iter().map(|server| server.status().term);
     assert!(terms.max().unwrap() <= term + 4, "elections came to an end");
     let written = others[0].write().await;
@@ -121,7 +125,7 @@ async fn a_leader_that_hears_nobody_is_replaced_without_endless_elections() {
 }
 
 #[tokio::test]
-async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
+async fn follower_behind_the_purged_log_gets_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let away = cluster
@@ -135,10 +139,10 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
     for _ in 0..50 {
         leader.write().await;
     }
-    let library = leader.raft.node.core.library.clone();
+    let library = leader.raft.node.core.openraft.clone();
     let position = leader.reader.applied().0;
     library.trigger().snapshot().await.unwrap();
-    let made = library.wait(Some(LONG));
+    let made = library.wait(Some(TIMEOUT));
     made.metrics(
         |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
         "snapshot",
@@ -147,7 +151,7 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
     .unwrap();
     library.trigger().purge_log(position).await.unwrap();
     library
-        .wait(Some(LONG))
+        .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "purged")
         .await
         .unwrap();
@@ -160,17 +164,17 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
 }
 
 #[tokio::test]
-async fn an_election_takes_no_contact_back() {
+async fn last_contact_never_goes_back_during_an_election() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     cluster.leader().await.write().await;
     cluster.converge().await;
     let watches = cluster.servers.iter().map(|server| {
-        let mut changes = server.raft.status_changed();
+        let mut changes = server.raft.subscribe_status();
         async move {
-            let mut before = changes.borrow_and_update().heard;
+            let mut before = changes.borrow_and_update().last_heard;
             while changes.changed().await.is_ok() {
-                let heard = changes.borrow_and_update().heard;
+                let heard = changes.borrow_and_update().last_heard;
                 assert!(heard >= before, "{heard:?} after {before:?}");
                 before = heard;
             }
@@ -178,7 +182,7 @@ async fn an_election_takes_no_contact_back() {
     });
     let election = async {
         cluster.network.isolate(old);
-        let is_new = |it: &TestServer| it.id() != old && it.status().leads();
+        let is_new = |it: &TestServer| it.id() != old && it.status().is_leader();
         eventually("another one leads", async || {
             cluster.servers.iter().any(is_new)
         })

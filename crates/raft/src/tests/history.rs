@@ -18,7 +18,9 @@ use std::cell::Cell;
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use record::{Counts, Ending, Keys, Operation as Asked, assert_linearizable, client, count};
+use record::{
+    Keys, Operation as Asked, OperationCounts, OperationOutcome, assert_linearizable, client, count,
+};
 
 use herald_store::catalog::Registration;
 use herald_types::{Address, Meta, Service, Weights};
@@ -31,7 +33,7 @@ const CLIENTS: usize = 5;
 /// Faults of one schedule.
 const FAULTS: usize = 10;
 /// How long writes and reads wait for a leader, and writes for their outcome.
-const HOLD: Duration = Duration::from_millis(700);
+const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
 const DEADLINE: Duration = Duration::from_millis(1_500);
 
 fn register(key: &str, port: u16) -> Operation {
@@ -54,7 +56,7 @@ fn register(key: &str, port: u16) -> Operation {
             weights: Weights::default(),
             enable_tag_override: false,
             tagged_addresses: None,
-            rest: None,
+            passthrough: None,
         }),
         checks: Vec::new(),
     }))
@@ -65,48 +67,48 @@ fn deregister(key: &str) -> Operation {
     Operation::Deregister(Deregistration::Service(node, id))
 }
 
-async fn change(server: &TestServer, operation: Operation) -> Ending {
+async fn write_key(server: &TestServer, operation: Operation) -> OperationOutcome {
     let command = Command::new(rand::random(), vec![operation]);
     let context = RequestContext::default();
     match server.raft.propose(&context, command).await {
-        Ok(Outcome::Applied { .. }) => Ending::Done,
+        Ok(Outcome::Applied { .. }) => OperationOutcome::Done,
         Ok(Outcome::Refused(refusal)) => panic!("{refusal}"),
         Err(ProposeError::NoLeader | ProposeError::Busy { .. } | ProposeError::Backlog { .. }) => {
-            Ending::Nothing
+            OperationOutcome::Rejected
         }
-        Err(ProposeError::Deadline { .. }) => Ending::Unknown,
-        Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NoRoom)) => panic!("{error}"),
+        Err(ProposeError::Deadline { .. }) => OperationOutcome::Unknown,
+        Err(error @ (ProposeError::TooLarge { .. } | ProposeError::DiskFull)) => panic!("{error}"),
     }
 }
 
-fn stored(server: &TestServer, key: &str) -> Ending {
+fn read_local(server: &TestServer, key: &str) -> OperationOutcome {
     let state = server.reader.state();
     let service = state.catalog.service(&key.parse().unwrap());
     let instance = service.and_then(|service| service.instances().next());
-    Ending::Saw(instance.map(|instance| instance.service.port))
+    OperationOutcome::Saw(instance.map(|instance| instance.service.port))
 }
 
-async fn read(server: &TestServer, key: &str, consistency: Consistency) -> Ending {
-    match server.raft.fresh(consistency).await {
-        Ok(_) => stored(server, key),
-        Err(_) => Ending::Unknown,
+async fn read_key(server: &TestServer, key: &str, consistency: Consistency) -> OperationOutcome {
+    match server.raft.wait_until_fresh(consistency).await {
+        Ok(_) => read_local(server, key),
+        Err(_) => OperationOutcome::Unknown,
     }
 }
 
-async fn ask(server: &TestServer, key: &str, asked: Asked) -> Ending {
+async fn execute(server: &TestServer, key: &str, asked: Asked) -> OperationOutcome {
     match asked {
-        Asked::Register(port) => change(server, register(key, port)).await,
-        Asked::Deregister => change(server, deregister(key)).await,
-        Asked::Read => read(server, key, Consistency::Consistent).await,
-        Asked::ReadLeased => read(server, key, Consistency::Default).await,
+        Asked::Register(port) => write_key(server, register(key, port)).await,
+        Asked::Deregister => write_key(server, deregister(key)).await,
+        Asked::Read => read_key(server, key, Consistency::Consistent).await,
+        Asked::ReadLeased => read_key(server, key, Consistency::Default).await,
     }
 }
 
 /// One fault, on top of those before.
-async fn disturb(cluster: &Cluster, random: &mut StdRng) {
+async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
     let (network, servers) = (&cluster.network, &cluster.servers);
     let mut any = || &servers[random.random_range(0..servers.len())];
-    let leader = servers.iter().find(|server| server.status().leads());
+    let leader = servers.iter().find(|server| server.status().is_leader());
     let leader = leader.unwrap_or_else(&mut any);
     let (one, other) = (any(), any());
     match random.random_range(0..9) {
@@ -118,12 +120,12 @@ async fn disturb(cluster: &Cluster, random: &mut StdRng) {
             let others = servers.iter().filter(|server| server.id() != leader.id());
             others.for_each(|other| network.cut(other.id(), leader.id()));
         }
-        4 => network.disturb(random.random_range(0..200), Duration::from_millis(30)),
-        5 => network.disturb(0, Duration::from_millis(random.random_range(0..300))),
+        4 => network.set_faults(random.random_range(0..200), Duration::from_millis(30)),
+        5 => network.set_faults(0, Duration::from_millis(random.random_range(0..300))),
         6 => drop(leader.raft.step_down().await),
         _ => {
             network.heal();
-            network.disturb(0, Duration::from_millis(2));
+            network.set_faults(0, Duration::from_millis(2));
         }
     }
     let pause = random.random_range(50..900);
@@ -131,18 +133,18 @@ async fn disturb(cluster: &Cluster, random: &mut StdRng) {
 }
 
 /// Three or five servers, and clients of them until all faults are over; all histories are checked.
-async fn schedule(seed: u64) -> Counts {
+async fn run_schedule(seed: u64) -> OperationCounts {
     let mut random = StdRng::seed_from_u64(seed);
     let size = if random.random_bool(0.5) { 3 } else { 5 };
     let configs = (1..=size).map(|number| Config {
-        hold: HOLD,
-        bounds: Bounds {
+        hold_timeout: HOLD_TIMEOUT,
+        queue_limits: QueueLimits {
             deadline: DEADLINE,
-            ..Bounds::default()
+            ..QueueLimits::default()
         },
         ..config(number, None)
     });
-    let cluster = Cluster::of(configs.collect()).await;
+    let cluster = Cluster::from_configs(configs.collect()).await;
     let keys = ["a", "b"].map(Keys::new);
     assert_eq!(keys.len(), KEYS);
     let running = Cell::new(true);
@@ -153,7 +155,7 @@ async fn schedule(seed: u64) -> Counts {
             let server = &cluster.servers[random.random_range(0..cluster.servers.len())];
             let pause = Duration::from_millis(random.random_range(0..40));
             tokio::time::sleep(pause).await;
-            ask(server, key, asked).await
+            execute(server, key, asked).await
         };
         client(
             number,
@@ -166,13 +168,13 @@ async fn schedule(seed: u64) -> Counts {
     let clients = join_all(clients.collect::<Vec<_>>());
     let faults = async {
         for _ in 0..FAULTS {
-            disturb(&cluster, &mut random).await;
+            inject_fault(&cluster, &mut random).await;
         }
         cluster.network.heal();
-        cluster.network.disturb(0, Duration::from_millis(2));
+        cluster.network.set_faults(0, Duration::from_millis(2));
         eventually("one leads again", async || {
-            let ending = read(&cluster.servers[0], "a", Consistency::Consistent).await;
-            ending != Ending::Unknown
+            let ending = read_key(&cluster.servers[0], "a", Consistency::Consistent).await;
+            ending != OperationOutcome::Unknown
         })
         .await;
         // The faults may have left no time with a leader, and an empty history proves nothing.
@@ -187,30 +189,30 @@ async fn schedule(seed: u64) -> Counts {
     cluster.converge().await;
     for (key, history) in keys.iter().flat_map(Keys::all) {
         for server in &cluster.servers {
-            let number = history.called(Asked::Read, usize::MAX);
-            history.ended(number, stored(server, &key));
+            let number = history.record_call(Asked::Read, usize::MAX);
+            history.record_outcome(number, read_local(server, &key));
         }
     }
     cluster.stop().await;
     assert_linearizable(&keys)
 }
 
-fn setting(name: &str, default: u64) -> u64 {
+fn env_setting(name: &str, default: u64) -> u64 {
     let given = std::env::var(name).ok();
     given.map_or(default, |text| text.parse().unwrap())
 }
 
 #[tokio::test]
-async fn reads_and_changes_have_an_order_whatever_the_network_does() {
-    let first = setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
-    let schedules = setting("HERALD_HISTORY_SCHEDULES", 4);
-    let together = setting("HERALD_HISTORY_TOGETHER", 1);
+async fn reads_and_writes_are_linearizable_under_network_faults() {
+    let first = env_setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
+    let schedules = env_setting("HERALD_HISTORY_SCHEDULES", 4);
+    let together = env_setting("HERALD_HISTORY_TOGETHER", 1);
     let mut done = 0;
     while done < schedules {
         let seeds = (done..schedules.min(done + together)).map(|number| first + number);
         join_all(seeds.map(async |seed| {
             eprintln!("HERALD_HISTORY_SEED={seed} begins");
-            let counts = schedule(seed).await;
+            let counts = run_schedule(seed).await;
             eprintln!("HERALD_HISTORY_SEED={seed}: {counts:?}");
         }))
         .await;

@@ -9,11 +9,11 @@ use super::*;
 /// Returns the match index of a server that is responding to the leader.
 fn matched(leader: &TestServer, id: ServerId) -> Option<Index> {
     let contacts = leader.raft.contacts();
-    contacts.get(&id).filter(|it| it.answers)?.matched
+    contacts.get(&id).filter(|it| it.responsive)?.matched
 }
 
 #[tokio::test]
-async fn the_leader_steps_down_in_favour_of_another() {
+async fn leader_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     let before = cluster.leader().await.write().await;
@@ -23,27 +23,33 @@ async fn the_leader_steps_down_in_favour_of_another() {
         .iter()
         .find(|server| server.id() == old)
         .unwrap();
-    assert!(!old.status().leads());
+    assert!(!old.status().is_leader());
     assert!(old.write().await > before);
     assert!(old.raft.step_down().await, "it does not lead any more");
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_server_learns_then_votes_then_goes() {
+async fn server_is_added_promoted_updated_and_removed() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
     let (id, peer) = (second.id(), second.config.peer.clone());
-    let refused = second.raft.change(Change::Promote([id].into())).await;
-    assert_eq!(refused, Err(ChangeError::NotLeading));
+    let rejected = second
+        .raft
+        .change_membership(MembershipChange::Promote([id].into()))
+        .await;
+    assert_eq!(rejected, Err(ChangeError::NotLeader));
     let leader = cluster.leader().await;
     let index = leader.write().await;
-    let unknown = leader.raft.change(Change::Promote([id].into())).await;
+    let unknown = leader
+        .raft
+        .change_membership(MembershipChange::Promote([id].into()))
+        .await;
     assert!(matches!(unknown, Err(ChangeError::Failed(_))));
     leader
         .raft
-        .change(Change::AddLearner(id, peer.clone()))
+        .change_membership(MembershipChange::AddLearner(id, peer.clone()))
         .await
         .unwrap();
     eventually("it has learned", async || second.reader.applied() >= index).await;
@@ -57,7 +63,7 @@ async fn a_server_learns_then_votes_then_goes() {
     .await;
     leader
         .raft
-        .change(Change::Promote([id].into()))
+        .change_membership(MembershipChange::Promote([id].into()))
         .await
         .unwrap();
     eventually("it votes", async || second.status().role == Role::Follower).await;
@@ -67,7 +73,7 @@ async fn a_server_learns_then_votes_then_goes() {
     };
     leader
         .raft
-        .change(Change::Update(id, moved.clone()))
+        .change_membership(MembershipChange::Update(id, moved.clone()))
         .await
         .unwrap();
     let knows = |server: &TestServer| {
@@ -83,7 +89,7 @@ async fn a_server_learns_then_votes_then_goes() {
     .await;
     leader
         .raft
-        .change(Change::Remove([id].into()))
+        .change_membership(MembershipChange::Remove([id].into()))
         .await
         .unwrap();
     eventually("it is gone", async || leader.status().servers.len() == 1).await;
@@ -91,7 +97,7 @@ async fn a_server_learns_then_votes_then_goes() {
     assert!(matches!(
         leader
             .raft
-            .change(Change::Remove([leader.id()].into()))
+            .change_membership(MembershipChange::Remove([leader.id()].into()))
             .await,
         Err(ChangeError::Failed(_))
     ));
@@ -100,7 +106,7 @@ async fn a_server_learns_then_votes_then_goes() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_founded_once() {
+async fn cluster_can_be_bootstrapped_only_once() {
     let mut cluster = Cluster::start(3).await;
     cluster.leader().await.write().await;
     cluster.converge().await;
@@ -111,42 +117,45 @@ async fn a_cluster_is_founded_once() {
         .await;
         assert!(server.status().is_initialized());
         let servers = BTreeMap::from([(server.id(), server.config.peer.clone())]);
-        let founded = server.raft.bootstrap(servers).await;
-        assert!(matches!(founded, Err(ChangeError::Failed(_))));
+        let bootstrapped = server.raft.bootstrap(servers).await;
+        assert!(matches!(bootstrapped, Err(ChangeError::Failed(_))));
     }
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_cluster_has_so_many_servers_and_no_more() {
+async fn cluster_size_is_limited() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let peer = leader.config.peer.clone();
     for number in 2..=64 {
-        let learner = Change::AddLearner(ServerId(number), peer.clone());
-        assert_eq!(leader.raft.change(learner).await, Ok(()));
+        let learner = MembershipChange::AddLearner(ServerId(number), peer.clone());
+        assert_eq!(leader.raft.change_membership(learner).await, Ok(()));
     }
-    let refused = leader
+    let rejected = leader
         .raft
-        .change(Change::AddLearner(ServerId(65), peer.clone()));
-    let text = refused.await.unwrap_err().to_string();
+        .change_membership(MembershipChange::AddLearner(ServerId(65), peer.clone()));
+    let text = rejected.await.unwrap_err().to_string();
     assert_eq!(text, "a cluster has at most 64 servers");
     // An existing member can still be added again.
-    let known = Change::AddLearner(ServerId(64), peer);
-    assert_eq!(leader.raft.change(known).await, Ok(()));
+    let known = MembershipChange::AddLearner(ServerId(64), peer);
+    assert_eq!(leader.raft.change_membership(known).await, Ok(()));
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn who_was_never_reached_has_got_nowhere() {
+async fn server_never_reached_has_no_match_index() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
     let (id, peer) = (second.id(), second.config.peer.clone());
     network.isolate(id);
     let leader = cluster.leader().await;
-    let learns = leader.raft.change(Change::AddLearner(id, peer)).await;
-    assert_eq!(learns, Ok(()));
+    let added = leader
+        .raft
+        .change_membership(MembershipChange::AddLearner(id, peer))
+        .await;
+    assert_eq!(added, Ok(()));
     let index = leader.write().await;
     assert_eq!(matched(leader, id), None);
     network.heal();
@@ -165,42 +174,60 @@ async fn who_was_never_reached_has_got_nowhere() {
 /// A change has two steps, and between them both the old and the new voters must agree. Here the
 /// caller is cancelled after the first step, as if the leader had been deposed.
 #[tokio::test]
-async fn a_change_that_nobody_finishes_is_settled() {
+async fn interrupted_change_can_be_completed() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
     let (id, peer) = (second.id(), second.config.peer.clone());
     let leader = cluster.leader().await;
-    let learns = leader.raft.change(Change::AddLearner(id, peer)).await;
-    assert_eq!(learns, Ok(()));
+    let added = leader
+        .raft
+        .change_membership(MembershipChange::AddLearner(id, peer))
+        .await;
+    assert_eq!(added, Ok(()));
     network.isolate(id);
-    let library = leader.raft.node.core.library.clone();
+    let library = leader.raft.node.core.openraft.clone();
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     tokio::select! {
         changed = library.change_membership(promote, true) => panic!("{changed:?}"),
-        () = eventually("it has begun", async || leader.status().unsettled) => {}
+        () = eventually("it has begun", async || leader.status().joint_consensus) => {}
     }
     network.heal();
     let index = leader.write().await;
     eventually("both have it", async || {
         [leader, &second]
             .iter()
-            .all(|it| it.reader.applied() >= index && it.status().unsettled)
+            .all(|it| it.reader.applied() >= index && it.status().joint_consensus)
     })
     .await;
     let vote = |server: &TestServer| {
         let status = server.status();
-        !status.unsettled && status.servers.iter().filter(|it| it.voter).count() == 2
+        !status.joint_consensus && status.servers.iter().filter(|it| it.voter).count() == 2
     };
-    let refused = second.raft.change(Change::Settle).await;
-    assert_eq!(refused, Err(ChangeError::NotLeading));
-    assert_eq!(leader.raft.change(Change::Settle).await, Ok(()));
+    let rejected = second
+        .raft
+        .change_membership(MembershipChange::LeaveJoint)
+        .await;
+    assert_eq!(rejected, Err(ChangeError::NotLeader));
+    assert_eq!(
+        leader
+            .raft
+            .change_membership(MembershipChange::LeaveJoint)
+            .await,
+        Ok(())
+    );
     eventually("both vote, and that is all", async || {
         vote(leader) && vote(&second)
     })
     .await;
     // With no change in progress, it has no effect.
-    assert_eq!(leader.raft.change(Change::Settle).await, Ok(()));
+    assert_eq!(
+        leader
+            .raft
+            .change_membership(MembershipChange::LeaveJoint)
+            .await,
+        Ok(())
+    );
     assert!(vote(leader) && leader.write().await > index);
     second.stop().await;
     cluster.stop().await;

@@ -13,16 +13,16 @@ use std::path::PathBuf;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Reader, open_server};
 
-use super::simulated::Simulated;
+use super::simulated::SimulatedNetwork;
 use super::*;
 
 /// Timeout for anything that should eventually happen.
-const LONG: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A temporary directory, removed on drop.
-pub(super) struct Directory(pub(super) PathBuf);
+pub(super) struct TempDir(pub(super) PathBuf);
 
-impl Directory {
+impl TempDir {
     pub(super) fn new() -> Self {
         let path = std::env::temp_dir().join(format!("herald-raft-{:x}", rand::random::<u64>()));
         std::fs::create_dir(&path).unwrap();
@@ -36,7 +36,7 @@ impl Directory {
     }
 }
 
-impl Drop for Directory {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -52,7 +52,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let held = tokio::time::timeout(LONG, holds).await;
+    let held = tokio::time::timeout(TIMEOUT, holds).await;
     assert!(held.is_ok(), "timed out waiting until: {what}");
 }
 
@@ -74,12 +74,12 @@ struct TestServer {
 }
 
 impl TestServer {
-    async fn start(config: Config, network: &Simulated) -> Result<Self, StartError> {
+    async fn start(config: Config, network: &SimulatedNetwork) -> Result<Self, StartError> {
         let (writer, reader) = open_server();
         let (tasks, metrics) = (Tasks::new(), Metrics::new());
-        let wires = network.of(config.id);
+        let transport = network.transport_for(config.id);
         let storage = Storage::open(config.clone(), &tasks).await?;
-        let raft = crate::node::start(storage, writer, wires, &metrics, &tasks);
+        let raft = crate::node::start(storage, writer, transport, &metrics, &tasks);
         let raft = raft.await?;
         network.connect(&raft.node);
         Ok(Self {
@@ -113,13 +113,13 @@ impl TestServer {
     }
 
     async fn stop(self) -> Config {
-        assert!(self.tasks.stop(LONG).await);
+        assert!(self.tasks.stop(TIMEOUT).await);
         self.config
     }
 }
 
 struct Cluster {
-    network: Simulated,
+    network: SimulatedNetwork,
     servers: Vec<TestServer>,
 }
 
@@ -139,9 +139,9 @@ fn config(number: u128, directory: Option<PathBuf>) -> Config {
         },
         directory,
         multiplier: 1,
-        compaction: Compaction::default(),
-        hold: Duration::from_secs(5),
-        bounds: Bounds::default(),
+        compaction: CompactionConfig::default(),
+        hold_timeout: Duration::from_secs(5),
+        queue_limits: QueueLimits::default(),
         tls: None,
     }
 }
@@ -149,11 +149,11 @@ fn config(number: u128, directory: Option<PathBuf>) -> Config {
 impl Cluster {
     /// Starts `count` in-memory servers and waits for a leader.
     async fn start(count: u128) -> Self {
-        Self::of((1..=count).map(|number| config(number, None)).collect()).await
+        Self::from_configs((1..=count).map(|number| config(number, None)).collect()).await
     }
 
-    async fn of(configs: Vec<Config>) -> Self {
-        let mut cluster = Self::unfounded(configs).await;
+    async fn from_configs(configs: Vec<Config>) -> Self {
+        let mut cluster = Self::without_bootstrap(configs).await;
         let servers = cluster.servers.iter().map(|server| &server.config);
         let servers = servers
             .map(|config| (config.id, config.peer.clone()))
@@ -164,8 +164,8 @@ impl Cluster {
         cluster
     }
 
-    async fn unfounded(configs: Vec<Config>) -> Self {
-        let network = Simulated::new(seed());
+    async fn without_bootstrap(configs: Vec<Config>) -> Self {
+        let network = SimulatedNetwork::new(seed());
         let mut servers = Vec::new();
         for config in configs {
             servers.push(TestServer::start(config, &network).await.unwrap());
@@ -175,7 +175,7 @@ impl Cluster {
 
     /// Waits until any server is the leader, and returns it.
     async fn leader(&mut self) -> &TestServer {
-        let leads = |server: &&TestServer| server.status().leads();
+        let leads = |server: &&TestServer| server.status().is_leader();
         let servers = &self.servers;
         let waited = eventually("one leads", async || servers.iter().any(|one| leads(&one)));
         waited.await;
@@ -202,7 +202,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn one_leads_and_any_server_takes_writes_and_reads() {
+async fn any_server_accepts_writes_and_reads() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let mut last = Index(0);
@@ -218,7 +218,7 @@ async fn one_leads_and_any_server_takes_writes_and_reads() {
         assert!(server.reader.applied() >= index);
         for consistency in [Consistency::Default, Consistency::Consistent] {
             for other in &cluster.servers {
-                assert!(other.raft.fresh(consistency).await.unwrap() >= index);
+                assert!(other.raft.wait_until_fresh(consistency).await.unwrap() >= index);
                 assert!(other.reader.applied() >= index);
             }
         }
@@ -235,9 +235,9 @@ async fn one_leads_and_any_server_takes_writes_and_reads() {
 }
 
 #[tokio::test]
-async fn writes_at_all_servers_go_on_over_a_bad_network() {
+async fn writes_succeed_on_a_lossy_network() {
     let cluster = Cluster::start(5).await;
-    cluster.network.disturb(30, Duration::from_millis(10));
+    cluster.network.set_faults(30, Duration::from_millis(10));
     let writes = (0..200).map(|number| {
         let server = &cluster.servers[number % 5];
         async move { server.propose().await }
@@ -257,7 +257,7 @@ async fn writes_at_all_servers_go_on_over_a_bad_network() {
     indexes.dedup();
     assert_eq!(indexes.len(), count, "every command has its own position");
     assert!(count > 100, "{count} of 200");
-    cluster.network.disturb(0, Duration::ZERO);
+    cluster.network.set_faults(0, Duration::ZERO);
     cluster.converge().await;
     assert!(cluster.servers[0].reader.applied() >= *indexes.last().unwrap());
     cluster.stop().await;

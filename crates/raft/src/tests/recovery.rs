@@ -1,13 +1,13 @@
 //! Tests of recovery from a lost quorum.
 
 use super::*;
-use crate::peer::Answers as _;
+use crate::peer::PeerService as _;
 use crate::{RecoverError, StoppedServer};
 
 #[tokio::test]
-async fn one_server_of_three_goes_on_with_everything_and_the_others_enter_as_new() {
-    let directory = Directory::new();
-    let mut cluster = Cluster::of(directory.configs(3)).await;
+async fn one_server_recovers_alone_and_the_others_join_as_new() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     let index = cluster.leader().await.write().await;
     cluster.converge().await;
     let network = cluster.network.clone();
@@ -18,35 +18,35 @@ async fn one_server_of_three_goes_on_with_everything_and_the_others_enter_as_new
 
     let mut first = StoppedServer::open(&log("1")).await.unwrap();
     assert_eq!((first.id(), first.servers().len()), (ServerId(1), 3));
-    assert!(first.last().1 >= index.0);
-    assert_eq!(first.go_on_alone().await.unwrap(), configs[0].peer);
+    assert!(first.last_term_and_index().1 >= index.0);
+    assert_eq!(first.force_new_cluster().await.unwrap(), configs[0].peer);
     first.close().await;
     let second = StoppedServer::open(&log("2")).await.unwrap();
-    let aside = second.put_aside().unwrap();
+    let aside = second.move_aside().unwrap();
     second.close().await;
     assert!(aside.join("log.redb").exists() && !log("2").exists());
 
     let [first, second, third] = configs.try_into().unwrap();
     let first = TestServer::start(first, &network).await.unwrap();
-    eventually("it leads alone", async || first.status().leads()).await;
+    eventually("it leads alone", async || first.status().is_leader()).await;
     assert_eq!(first.status().servers.len(), 1);
     assert!(first.write().await > index);
     let second = TestServer::start(second, &network).await.unwrap();
-    let learns = Change::AddLearner(second.id(), second.config.peer.clone());
-    first.raft.change(learns).await.unwrap();
+    let learns = MembershipChange::AddLearner(second.id(), second.config.peer.clone());
+    first.raft.change_membership(learns).await.unwrap();
     let has_all = async || second.reader.applied() > index;
     eventually("the second has everything", has_all).await;
     // A server with its old log belongs to a different cluster.
     let third = TestServer::start(third, &network).await.unwrap();
-    assert_ne!(third.raft.node.cluster(), first.raft.node.cluster());
+    assert_ne!(third.raft.node.cluster_id(), first.raft.node.cluster_id());
     for server in [first, second, third] {
         server.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_directory_without_a_log_is_left_as_it_is() {
-    let directory = Directory::new();
+async fn directory_without_a_log_is_left_unchanged() {
+    let directory = TempDir::new();
     let opened = StoppedServer::open(&directory.0).await;
     assert!(matches!(opened, Err(RecoverError::Missing(_))));
     assert!(!directory.0.join("log.redb").exists());

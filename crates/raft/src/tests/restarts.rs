@@ -5,15 +5,15 @@ use openraft::storage::RaftLogReader as _;
 
 use super::*;
 use crate::log_store::LogStore;
-use crate::peer::Answers as _;
+use crate::peer::PeerService as _;
 use crate::types::{Proposal, Types};
 
 /// Takes a snapshot of everything applied, and purges the log up to it.
 async fn compact(server: &TestServer) {
-    let library = &server.raft.node.core.library;
+    let library = &server.raft.node.core.openraft;
     let position = server.reader.applied().0;
     library.trigger().snapshot().await.unwrap();
-    let made = library.wait(Some(LONG));
+    let made = library.wait(Some(TIMEOUT));
     made.metrics(
         |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
         "snapshot",
@@ -22,16 +22,16 @@ async fn compact(server: &TestServer) {
     .unwrap();
     library.trigger().purge_log(position).await.unwrap();
     library
-        .wait(Some(LONG))
+        .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "purged")
         .await
         .unwrap();
 }
 
 #[tokio::test]
-async fn all_end_and_come_back_with_what_they_had() {
-    let directory = Directory::new();
-    let mut cluster = Cluster::of(directory.configs(3)).await;
+async fn restarted_cluster_recovers_its_state() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     for _ in 0..20 {
         cluster.leader().await.write().await;
     }
@@ -41,7 +41,7 @@ async fn all_end_and_come_back_with_what_they_had() {
     cluster.leader().await.write().await;
     cluster.converge().await;
     let configs = cluster.stop().await;
-    let mut cluster = Cluster::unfounded(configs).await;
+    let mut cluster = Cluster::without_bootstrap(configs).await;
     for server in &cluster.servers {
         // The state is restored before any leader is elected.
         assert!(server.reader.applied() >= last);
@@ -52,48 +52,55 @@ async fn all_end_and_come_back_with_what_they_had() {
 }
 
 #[tokio::test]
-async fn one_without_the_others_answers_from_what_it_had() {
-    let directory = Directory::new();
-    let mut cluster = Cluster::of(directory.configs(3)).await;
+async fn lone_restarted_server_serves_stale_reads() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     let last = cluster.leader().await.write().await;
     cluster.leader().await.write().await;
     cluster.converge().await;
     let mut configs = cluster.stop().await;
     configs.truncate(1);
-    configs[0].hold = Duration::from_millis(200);
-    let cluster = Cluster::unfounded(configs).await;
+    configs[0].hold_timeout = Duration::from_millis(200);
+    let cluster = Cluster::without_bootstrap(configs).await;
     let server = &cluster.servers[0];
-    assert!(server.raft.fresh(Consistency::Stale).await.unwrap() >= last);
+    assert!(
+        server
+            .raft
+            .wait_until_fresh(Consistency::Stale)
+            .await
+            .unwrap()
+            >= last
+    );
     assert!(server.reader.applied() >= last);
     assert_eq!(server.propose().await, Err(ProposeError::NoLeader));
-    let fresh = server.raft.fresh(Consistency::Default).await;
-    assert_eq!(fresh, Err(FreshError::NoLeader));
+    let fresh = server.raft.wait_until_fresh(Consistency::Default).await;
+    assert_eq!(fresh, Err(FreshnessError::NoLeader));
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn one_alone_leads_again_at_once() {
-    let directory = Directory::new();
-    let cluster = Cluster::of(directory.configs(1)).await;
+async fn single_server_becomes_leader_soon_after_a_restart() {
+    let directory = TempDir::new();
+    let cluster = Cluster::from_configs(directory.configs(1)).await;
     let last = cluster.servers[0].write().await;
-    let mut cluster = Cluster::unfounded(cluster.stop().await).await;
+    let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
     let start = herald_base::clock::monotonic();
     cluster.leader().await;
-    assert!(start.elapsed() < LONG / 2);
+    assert!(start.elapsed() < TIMEOUT / 2);
     assert!(cluster.servers[0].write().await > last);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_log_without_its_snapshot_is_refused_with_the_repair() {
-    let directory = Directory::new();
-    let cluster = Cluster::of(directory.configs(1)).await;
+async fn log_without_its_snapshot_is_rejected_with_the_remedy() {
+    let directory = TempDir::new();
+    let cluster = Cluster::from_configs(directory.configs(1)).await;
     cluster.servers[0].write().await;
     compact(&cluster.servers[0]).await;
     let config = cluster.stop().await.remove(0);
-    let kept = config.directory.as_ref().unwrap().join("snapshots");
-    std::fs::remove_dir_all(kept).unwrap();
-    let started = TestServer::start(config, &Simulated::new(seed())).await;
+    let path = config.directory.as_ref().unwrap().join("snapshots");
+    std::fs::remove_dir_all(path).unwrap();
+    let started = TestServer::start(config, &SimulatedNetwork::new(seed())).await;
     let Err(StartError::Log(text)) = started.map(|_| ()) else {
         panic!("it must not start");
     };
@@ -102,10 +109,10 @@ async fn a_log_without_its_snapshot_is_refused_with_the_repair() {
 
 /// The leader may not have stored its last entries, although its followers have.
 #[tokio::test]
-async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
+async fn restarted_leader_must_be_elected_again() {
     for count in [1, 3] {
-        let directory = Directory::new();
-        let mut cluster = Cluster::of(directory.configs(count)).await;
+        let directory = TempDir::new();
+        let mut cluster = Cluster::from_configs(directory.configs(count)).await;
         cluster.leader().await.write().await;
         cluster.converge().await;
         // Prevent elections while the servers stop one by one.
@@ -114,7 +121,7 @@ async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
         }
         let terms = cluster.servers.iter().map(|server| server.status().term);
         let term = terms.max().unwrap();
-        let mut cluster = Cluster::unfounded(cluster.stop().await).await;
+        let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
         let next = cluster.leader().await.status().term;
         assert!(next > term, "{count}: {next} after {term}");
         cluster.stop().await;
@@ -124,9 +131,9 @@ async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
 /// Entries stored only on the leader and one follower are committed. That follower then loses its
 /// log. Its vote must not elect the third server, which is missing them too.
 #[tokio::test]
-async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
-    let directory = Directory::new();
-    let mut cluster = Cluster::of(directory.configs(3)).await;
+async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     cluster.leader().await.write().await;
     cluster.converge().await;
     let leader = cluster.leader().await.id();
@@ -141,22 +148,24 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
         .find(|config| config.id == forgetful)
         .unwrap();
     std::fs::remove_dir_all(forgotten.directory.as_ref().unwrap()).unwrap();
-    let place = configs
+    let position = configs
         .iter()
         .position(|config| config.id == leader)
         .unwrap();
-    let knowing = configs.remove(place);
-    let mut cluster = Cluster::unfounded(configs).await;
+    let up_to_date = configs.remove(position);
+    let mut cluster = Cluster::without_bootstrap(configs).await;
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(
         cluster
             .servers
             .iter()
-            .all(|server| !server.status().leads())
+            .all(|server| !server.status().is_leader())
     );
     // With the up-to-date server, there is a majority again.
-    let started = TestServer::start(knowing, &cluster.network).await.unwrap();
+    let started = TestServer::start(up_to_date, &cluster.network)
+        .await
+        .unwrap();
     cluster.servers.push(started);
     let next = cluster.leader().await;
     assert_eq!(next.id(), leader);
@@ -171,7 +180,7 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
     cluster.network.isolate(leader);
     eventually("another one leads", async || {
         let mut leads = others.iter().filter(|server| server.id() != leader);
-        leads.any(|server| server.status().leads())
+        leads.any(|server| server.status().is_leader())
     })
     .await;
     voter.write().await;
@@ -180,15 +189,15 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
 
 /// Returns the append request that a leader would send to an empty server: this log without its
 /// last entry, with all of the log marked as committed.
-async fn most_of(config: &Config) -> AppendEntriesRequest<Types> {
+async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
     let tasks = Tasks::new();
     let mut log = LogStore::open(config.directory.as_deref(), &tasks).unwrap();
     let vote = log.read_vote().await.unwrap().unwrap();
     let mut entries = log.try_get_log_entries(..).await.unwrap();
     let last = entries.pop().map(|entry| entry.log_id);
-    log.end();
+    log.close();
     drop(log);
-    assert!(tasks.stop(LONG).await);
+    assert!(tasks.stop(TIMEOUT).await);
     AppendEntriesRequest {
         vote,
         prev_log_id: None,
@@ -200,9 +209,9 @@ async fn most_of(config: &Config) -> AppendEntriesRequest<Types> {
 /// As above, but the server that lost its log gets part of it back and then restarts. A log that is
 /// no longer empty may still be incomplete.
 #[tokio::test]
-async fn who_has_got_back_a_part_of_its_log_votes_for_nobody_after_a_restart_either() {
-    let directory = Directory::new();
-    let mut cluster = Cluster::of(directory.configs(3)).await;
+async fn partly_restored_server_does_not_vote_after_a_restart() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     cluster.leader().await.write().await;
     cluster.converge().await;
     let leader = cluster.leader().await.id();
@@ -212,55 +221,64 @@ async fn who_has_got_back_a_part_of_its_log_votes_for_nobody_after_a_restart_eit
     let last = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
     let mut take = |id| {
-        let place = configs.iter().position(|config| config.id == id);
-        configs.remove(place.unwrap())
+        let position = configs.iter().position(|config| config.id == id);
+        configs.remove(position.unwrap())
     };
-    let (knowing, behind, forgetful) = (take(leader), take(behind), take(forgetful));
-    let kept = forgetful.directory.clone().unwrap();
-    std::fs::remove_dir_all(&kept).unwrap();
-    let network = Simulated::new(seed());
+    let (up_to_date, behind, forgetful) = (take(leader), take(behind), take(forgetful));
+    let path = forgetful.directory.clone().unwrap();
+    std::fs::remove_dir_all(&path).unwrap();
+    let network = SimulatedNetwork::new(seed());
     let alone = TestServer::start(forgetful, &network).await.unwrap();
-    let answer = alone.raft.node.append(most_of(&knowing).await).await;
-    assert_eq!(answer.unwrap(), AppendEntriesResponse::Success);
+    let response = alone
+        .raft
+        .node
+        .append(partial_log_request(&up_to_date).await)
+        .await;
+    assert_eq!(response.unwrap(), AppendEntriesResponse::Success);
     eventually("it has a part", async || {
         let status = alone.status();
-        status.is_initialized() && status.lacking
+        status.is_initialized() && status.log_incomplete
     })
     .await;
     let forgetful = alone.stop().await;
-    let mut cluster = Cluster::unfounded(vec![behind, forgetful]).await;
-    assert!(cluster.servers[1].status().lacking);
+    let mut cluster = Cluster::without_bootstrap(vec![behind, forgetful]).await;
+    assert!(cluster.servers[1].status().log_incomplete);
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let mut servers = cluster.servers.iter();
-    assert!(servers.all(|server| !server.status().leads()));
-    let started = TestServer::start(knowing, &cluster.network).await.unwrap();
+    assert!(servers.all(|server| !server.status().is_leader()));
+    let started = TestServer::start(up_to_date, &cluster.network)
+        .await
+        .unwrap();
     cluster.servers.push(started);
     let next = cluster.leader().await;
     assert_eq!(next.id(), leader);
     assert!(next.write().await > last);
     cluster.converge().await;
     let restored = &cluster.servers[1];
-    eventually("nothing is missing", async || !restored.status().lacking).await;
-    assert!(!kept.join("lacking").exists());
+    eventually("nothing is missing", async || {
+        !restored.status().log_incomplete
+    })
+    .await;
+    assert!(!path.join("lacking").exists());
     cluster.stop().await;
 }
 
 /// The leader assumes that a server still has what it once acknowledged, until it learns otherwise.
 #[tokio::test]
-async fn a_leader_fills_a_log_that_was_taken_away() {
-    let directory = Directory::new();
-    let mut cluster = Cluster::of(directory.configs(3)).await;
+async fn leader_refills_a_removed_log() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     for _ in 0..20 {
         cluster.leader().await.write().await;
     }
     cluster.converge().await;
     let leader = cluster.leader().await.id();
-    let mut places = 0..cluster.servers.len();
-    let place = places
-        .find(|place| cluster.servers[*place].id() != leader)
+    let mut positions = 0..cluster.servers.len();
+    let position = positions
+        .find(|position| cluster.servers[*position].id() != leader)
         .unwrap();
-    let config = cluster.servers.remove(place).stop().await;
+    let config = cluster.servers.remove(position).stop().await;
     std::fs::remove_dir_all(config.directory.as_ref().unwrap()).unwrap();
     let started = TestServer::start(config, &cluster.network).await.unwrap();
     cluster.servers.push(started);
@@ -276,22 +294,30 @@ async fn a_leader_fills_a_log_that_was_taken_away() {
 }
 
 #[tokio::test]
-async fn an_entry_that_cannot_be_read_stops_writes_but_not_reads() {
+async fn unreadable_entry_stops_writes_but_not_reads() {
     let mut cluster = Cluster::start(1).await;
     let server = cluster.leader().await;
     let last = server.write().await;
-    let library = &server.raft.node.core.library;
-    let shown = |text: &str| server.metrics.plain_text().contains(text);
-    assert!(shown("raft_stopped 0"), "{}", server.metrics.plain_text());
+    let library = &server.raft.node.core.openraft;
+    let shown = |text: &str| server.metrics.to_prometheus().contains(text);
+    assert!(
+        shown("raft_stopped 0"),
+        "{}",
+        server.metrics.to_prometheus()
+    );
     let unreadable = Proposal(bytes::Bytes::from_static(b"of a newer release"));
     assert!(library.client_write(unreadable).await.is_err());
     eventually("it has stopped", async || {
         server.status().role == Role::Stopped
     })
     .await;
-    assert!(shown("raft_stopped 1"), "{}", server.metrics.plain_text());
+    assert!(
+        shown("raft_stopped 1"),
+        "{}",
+        server.metrics.to_prometheus()
+    );
     assert_eq!(server.propose().await, Err(ProposeError::NoLeader));
-    let stale = server.raft.fresh(Consistency::Stale).await;
+    let stale = server.raft.wait_until_fresh(Consistency::Stale).await;
     assert_eq!(stale, Ok(last));
     assert_eq!(server.reader.applied(), last);
     cluster.stop().await;

@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-use herald_base::conn_limit::shares::{Reservation, Share, Shares};
+use herald_base::conn_limit::quota::{Quota, QuotaPool, Reservation};
 use herald_base::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 
 /// Bytes read at a time.
-const CHUNK: usize = 4_096;
+const CHUNK_BYTES: usize = 4_096;
 
 /// Maximum wait for memory. Breaks the deadlock in which several streams each hold some and wait
 /// for more.
-const MEMORY_WAIT: Duration = Duration::from_secs(10);
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a header, which holds a method name and a sequence number.
-pub(super) const HEADER_OCTETS_MAX: usize = 1_024;
+pub(super) const MAX_HEADER_BYTES: usize = 1_024;
 
 /// Header of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(super) enum FrameError {
     #[error("codec.decoder: {0}")]
     Value(#[from] ReadError),
     /// The memory budget for requests is exhausted. Safe to retry.
-    #[error("rpc: no memory for another large request within {MEMORY_WAIT:?}, try again")]
+    #[error("rpc: no memory for another large request within {MEMORY_TIMEOUT:?}, try again")]
     Memory,
 }
 
@@ -64,35 +64,35 @@ pub(super) struct ValueReader<S> {
     buffer: Vec<u8>,
     /// Progress in finding the end of the current value.
     scanner: Option<Scanner>,
-    budget: Budget,
-    held: Option<Reservation>,
+    budget: MemoryBudget,
+    reservation: Option<Reservation>,
 }
 
-/// A memory budget for partly read values, shared by many streams, in units of [`CHUNK`].
+/// A memory budget for partly read values, shared by many streams, in units of [`CHUNK_BYTES`].
 #[derive(Clone, Debug)]
-pub(super) struct Budget(pub(super) Share);
+pub(super) struct MemoryBudget(pub(super) Quota);
 
-impl Budget {
+impl MemoryBudget {
     /// Creates a budget of the given number of bytes.
-    pub(super) fn new(octets: usize) -> Self {
-        Self(Share::new(octets / CHUNK))
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Quota::new(bytes / CHUNK_BYTES))
     }
 
     /// Creates a budget with both a total and a per-address limit, in bytes.
-    pub(super) fn shares(octets: usize, of_source: usize) -> Shares {
-        Shares::new(octets / CHUNK, of_source / CHUNK)
+    pub(super) fn per_peer(bytes: usize, per_peer_bytes: usize) -> QuotaPool {
+        QuotaPool::new(bytes / CHUNK_BYTES, per_peer_bytes / CHUNK_BYTES)
     }
 }
 
 impl<S: AsyncRead + Unpin> ValueReader<S> {
     /// Creates a reader for `stream`.
-    pub(super) fn new(stream: S, budget: Budget) -> Self {
+    pub(super) fn new(stream: S, budget: MemoryBudget) -> Self {
         Self {
             stream,
             buffer: Vec::new(),
             scanner: None,
             budget,
-            held: None,
+            reservation: None,
         }
     }
 
@@ -101,14 +101,17 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
     ///
     /// # Errors
     /// [`FrameError`]. The stream is unusable afterwards.
-    pub(super) async fn value(&mut self, octets_max: usize) -> Result<Option<Vec<u8>>, FrameError> {
+    pub(super) async fn next_value(
+        &mut self,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<u8>>, FrameError> {
         loop {
             let scanner = self
                 .scanner
-                .get_or_insert_with(|| Scanner::new(1, octets_max));
-            if let Some(octets) = scanner.advance(&self.buffer)? {
+                .get_or_insert_with(|| Scanner::new(1, max_bytes));
+            if let Some(bytes) = scanner.advance(&self.buffer)? {
                 self.scanner = None;
-                let rest = self.buffer.split_off(octets.min(self.buffer.len()));
+                let rest = self.buffer.split_off(bytes.min(self.buffer.len()));
                 return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
             if !self.fill().await? {
@@ -125,13 +128,13 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
     ///
     /// # Errors
     /// The stream failed.
-    pub(super) async fn begin(&mut self) -> io::Result<bool> {
+    pub(super) async fn wait_for_data(&mut self) -> io::Result<bool> {
         if !self.buffer.is_empty() {
             return Ok(true);
         }
         // Free the buffer and its reservation while the stream is idle.
         self.buffer = Vec::new();
-        self.held = None;
+        self.reservation = None;
         Ok(self.read().await? > 0)
     }
 
@@ -140,8 +143,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
     ///
     /// # Errors
     /// The stream failed.
-    pub(super) async fn end(&mut self) -> io::Result<()> {
-        while self.buffer.len() < CHUNK {
+    pub(super) async fn wait_for_eof(&mut self) -> io::Result<()> {
+        while self.buffer.len() < CHUNK_BYTES {
             if self.read().await? == 0 {
                 return Ok(());
             }
@@ -156,14 +159,14 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
 
     /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
-        let held = self.held.as_ref().map_or(0, Reservation::units);
+        let held = self.reservation.as_ref().map_or(0, Reservation::units);
         // The first read is free, so that small requests do not wait for large ones.
-        if self.buffer.len() >= (held + 1) * CHUNK {
-            let one = tokio::time::timeout(MEMORY_WAIT, self.budget.0.hold_one());
-            let one = one.await.map_err(|_| FrameError::Memory)?;
-            match &mut self.held {
-                Some(held) => held.merge(one),
-                None => self.held = Some(one),
+        if self.buffer.len() >= (held + 1) * CHUNK_BYTES {
+            let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one());
+            let chunk = chunk.await.map_err(|_| FrameError::Memory)?;
+            match &mut self.reservation {
+                Some(held) => held.merge(chunk),
+                None => self.reservation = Some(chunk),
             }
         }
         Ok(self.read().await? > 0)
@@ -176,11 +179,11 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
 
     /// Reads into a stack buffer first, so that a waiting stream holds no heap memory.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut space = [const { MaybeUninit::uninit() }; CHUNK];
-        let mut octets = ReadBuf::uninit(&mut space);
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut octets))?;
-        self.buffer.extend_from_slice(octets.filled());
-        Poll::Ready(Ok(octets.filled().len()))
+        let mut space = [const { MaybeUninit::uninit() }; CHUNK_BYTES];
+        let mut bytes = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut bytes))?;
+        self.buffer.extend_from_slice(bytes.filled());
+        Poll::Ready(Ok(bytes.filled().len()))
     }
 }
 
@@ -189,11 +192,11 @@ impl RequestHeader {
     ///
     /// # Errors
     /// The value is not a header.
-    pub(super) fn read(octets: &[u8]) -> Result<Self, ReadError> {
-        let mut reader = Reader::new(octets);
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, ReadError> {
+        let mut reader = Reader::new(bytes);
         read_map!(reader {
             b"Seq" => sequence = reader.unsigned()?,
-            b"ServiceMethod" => method = lossy_text(&mut reader)?,
+            b"ServiceMethod" => method = read_string_lossy(&mut reader)?,
         });
         Ok(Self { method, sequence })
     }
@@ -203,7 +206,7 @@ impl RequestHeader {
         let mut writer = Writer::old(out);
         writer.map(2);
         writer.key("Seq").unsigned(self.sequence);
-        writer.key("ServiceMethod").text(&self.method);
+        writer.key("ServiceMethod").string(&self.method);
     }
 }
 
@@ -212,12 +215,12 @@ impl ResponseHeader {
     ///
     /// # Errors
     /// The value is not a header.
-    pub(super) fn read(octets: &[u8]) -> Result<Self, ReadError> {
-        let mut reader = Reader::new(octets);
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, ReadError> {
+        let mut reader = Reader::new(bytes);
         read_map!(reader {
-            b"Error" => error = lossy_text(&mut reader)?,
+            b"Error" => error = read_string_lossy(&mut reader)?,
             b"Seq" => sequence = reader.unsigned()?,
-            b"ServiceMethod" => method = lossy_text(&mut reader)?,
+            b"ServiceMethod" => method = read_string_lossy(&mut reader)?,
         });
         Ok(Self {
             error,
@@ -230,14 +233,14 @@ impl ResponseHeader {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let mut writer = Writer::old(out);
         writer.map(3);
-        writer.key("Error").text(&self.error);
+        writer.key("Error").string(&self.error);
         writer.key("Seq").unsigned(self.sequence);
-        writer.key("ServiceMethod").text(&self.method);
+        writer.key("ServiceMethod").string(&self.method);
     }
 }
 
-fn lossy_text(reader: &mut Reader<'_>) -> Result<String, ReadError> {
-    Ok(String::from_utf8_lossy(reader.octets()?).into_owned())
+fn read_string_lossy(reader: &mut Reader<'_>) -> Result<String, ReadError> {
+    Ok(String::from_utf8_lossy(reader.bytes()?).into_owned())
 }
 
 #[cfg(test)]

@@ -12,42 +12,42 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 
-use herald_base::conn_limit::shares::Shares;
-use herald_base::conn_limit::{Clients, Full};
+use herald_base::conn_limit::quota::QuotaPool;
+use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::document::keys;
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::{GaugeGuard, Metrics};
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
-use super::codec::Budget;
+use super::codec::MemoryBudget;
 use super::connection::Server;
-use super::counts::{Counts, Refusal};
-use super::dial::tune;
-use super::serve::Calls;
+use super::dial::set_socket_options;
+use super::metrics::{RejectReason, RpcMetrics};
+use super::serve::CallServer;
 use super::{ConnectionHandler, Service, serve, yamux};
 
 /// Length of the kernel's accept queue.
 const BACKLOG: i32 = 1_024;
 /// Delay after a failed accept, which usually means that file descriptors ran out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Upper bound on the configured handshake timeout.
-const HANDSHAKE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Maximum bytes of partly read requests, across all connections.
-const REQUESTS_OCTETS_MAX: usize = 64 << 20;
+const MAX_REQUEST_MEMORY: usize = 64 << 20;
 /// Maximum bytes of partly read requests per peer address.
-const REQUESTS_OF_SOURCE_OCTETS_MAX: usize = 16 << 20;
+const MAX_REQUEST_MEMORY_PER_PEER: usize = 16 << 20;
 /// Maximum open streams, across all muxes.
-const STREAMS_MAX: usize = 65_536;
+const MAX_STREAMS: usize = 65_536;
 /// Maximum open streams per peer address.
-const STREAMS_OF_SOURCE_MAX: usize = 16_384;
+const MAX_STREAMS_PER_PEER: usize = 16_384;
 /// Maximum unread bytes across the streams of one mux.
-const UNREAD_OCTETS_MAX: usize = 2 << 20;
+const MAX_UNREAD_BYTES: usize = 2 << 20;
 /// Idle time after which an agent is pinged. Agents ping after 30 s, so normally only they do.
 const PING_INTERVAL: Duration = Duration::from_secs(35);
 
 /// How many disconnect events a subscriber may lag behind.
-const ENDED_MAX: usize = 1_024;
+const DISCONNECT_CHANNEL_CAPACITY: usize = 1_024;
 
 keys! {
     /// The listener's address and limits.
@@ -56,21 +56,21 @@ keys! {
         /// Address to listen on (`bind_addr` and `ports.server`). Port 0 picks a free port.
         bind: SocketAddr = bind,
         /// Maximum number of connections in total.
-        connections_max: usize = CONNECTIONS_MAX,
+        max_connections: usize = MAX_CONNECTIONS,
         /// Maximum number of connections to the server port from one address. With 0, only the
         /// limit on all connections applies. Many agents may share an address, as the containers on
         /// a host do.
-        connections_of_client_max: usize = 1_000
-            => connections("limits.rpc_max_conns_per_client", CONNECTIONS_MAX)
+        max_conns_per_client: usize = 1_000
+            => connection_limit("limits.rpc_max_conns_per_client", MAX_CONNECTIONS)
                 .reloads().shown("RPCMaxConnsPerClient"),
         /// How long a server waits for the first byte of a connection, including its TLS handshake.
         handshake_timeout: Duration = Duration::from_secs(5)
-            => span("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
-                .shown_as("RPCHandshakeTimeout", time),
+            => duration_within("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
+                .shown_as("RPCHandshakeTimeout", as_go_duration),
         /// Maximum streams per mux. Each blocking query from an agent uses one.
-        streams_max: usize = 4_096,
+        max_streams: usize = 4_096,
         /// Maximum size of a request, in bytes.
-        request_octets_max: usize = 4 * 1_024 * 1_024,
+        max_request_bytes: usize = 4 * 1_024 * 1_024,
         /// TLS; `None` if no certificate is configured.
         tls: Option<Tls>,
         /// Whether plaintext connections are rejected (`verify_incoming`, `verify_incoming_rpc`).
@@ -80,7 +80,7 @@ keys! {
 }
 
 /// Maximum connections in total: enough for one per agent in a large datacenter.
-const CONNECTIONS_MAX: usize = 16_384;
+const MAX_CONNECTIONS: usize = 16_384;
 
 /// Why the listener failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -110,8 +110,8 @@ pub struct Listener {
     config: Config,
     socket: TcpListener,
     address: SocketAddr,
-    of_client_max: Arc<AtomicUsize>,
-    ended: broadcast::Sender<IpAddr>,
+    max_conns_per_client: Arc<AtomicUsize>,
+    disconnects: broadcast::Sender<IpAddr>,
 }
 
 impl Listener {
@@ -124,18 +124,18 @@ impl Listener {
         let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (address, socket) = bound.map_err(|source| StartError::Listen { address, source })?;
         Ok(Self {
-            of_client_max: Arc::new(AtomicUsize::new(config.connections_of_client_max)),
+            max_conns_per_client: Arc::new(AtomicUsize::new(config.max_conns_per_client)),
             config,
             socket,
             address,
-            ended: broadcast::Sender::new(ENDED_MAX),
+            disconnects: broadcast::Sender::new(DISCONNECT_CHANNEL_CAPACITY),
         })
     }
 
     /// Subscribes to the addresses of peers whose mux or server connection closes. The agent at
     /// such an address may be down.
-    pub fn ended(&self) -> broadcast::Receiver<IpAddr> {
-        self.ended.subscribe()
+    pub fn subscribe_disconnects(&self) -> broadcast::Receiver<IpAddr> {
+        self.disconnects.subscribe()
     }
 
     /// Returns the bound address.
@@ -145,54 +145,55 @@ impl Listener {
 
     /// Returns a handle to the per-address connection limit. A stored value applies to new
     /// connections.
-    pub fn connections_of_client_max(&self) -> Arc<AtomicUsize> {
-        Arc::clone(&self.of_client_max)
+    pub fn max_conns_per_client(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.max_conns_per_client)
     }
 
     /// Starts accepting connections.
     pub fn serve(self, handlers: Handlers, metrics: &Metrics, tasks: &Tasks) {
-        self.start(handlers, Counts::new(metrics), tasks);
+        self.start(handlers, RpcMetrics::new(metrics), tasks);
     }
 
-    fn start(self, handlers: Handlers, counts: Counts, tasks: &Tasks) {
-        let clients = Clients::new(self.config.connections_max, self.of_client_max);
-        let server = server(self.config, handlers, self.ended, counts, tasks);
-        tasks.spawn(accept(self.socket, server, clients));
+    fn start(self, handlers: Handlers, rpc_metrics: RpcMetrics, tasks: &Tasks) {
+        let clients =
+            ConnectionLimiter::new(self.config.max_connections, self.max_conns_per_client);
+        let server = build_server(self.config, handlers, self.disconnects, rpc_metrics, tasks);
+        tasks.spawn(accept_loop(self.socket, server, clients));
     }
 }
 
 /// Builds the server for accepted connections.
-fn server(
+fn build_server(
     config: Config,
     handlers: Handlers,
-    ended: broadcast::Sender<IpAddr>,
-    counts: Counts,
+    disconnects: broadcast::Sender<IpAddr>,
+    rpc_metrics: RpcMetrics,
     tasks: &Tasks,
 ) -> Arc<Server> {
     Arc::new(Server {
         mux: yamux::Settings {
-            streams_max: config.streams_max,
-            unread_octets_max: UNREAD_OCTETS_MAX,
-            overflows: counts.streams_overflowed.clone(),
+            max_streams: config.max_streams,
+            max_unread_bytes: MAX_UNREAD_BYTES,
+            overflows: rpc_metrics.streams_overflowed.clone(),
             ping_interval: PING_INTERVAL,
             ..yamux::Settings::default()
         },
-        calls: Calls {
+        calls: CallServer {
             service: handlers.service,
-            counts: counts.clone(),
-            request_octets_max: config.request_octets_max,
+            metrics: rpc_metrics.clone(),
+            max_request_bytes: config.max_request_bytes,
         },
         raft: handlers.raft,
-        ended,
-        counts,
+        disconnects,
+        metrics: rpc_metrics,
         tls: config.tls,
         tls_only: config.tls_only,
-        handshake_timeout: config.handshake_timeout.min(HANDSHAKE_TIMEOUT_MAX),
-        requests: Budget::shares(REQUESTS_OCTETS_MAX, REQUESTS_OF_SOURCE_OCTETS_MAX),
-        answers: serve::answers(),
-        streams: Shares::new(STREAMS_MAX, STREAMS_OF_SOURCE_MAX),
+        handshake_timeout: config.handshake_timeout.min(MAX_HANDSHAKE_TIMEOUT),
+        request_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
+        response_memory: serve::response_quota(),
+        streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
         tasks: tasks.clone(),
-        told: AtomicBool::new(false),
+        subscribe_warned: AtomicBool::new(false),
     })
 }
 
@@ -202,30 +203,30 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
     // Connections inherit the options.
-    tune(&socket);
+    set_socket_options(&socket);
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
-async fn accept(socket: TcpListener, server: Arc<Server>, clients: Arc<Clients>) {
-    let mut told = false;
-    let refusals = Refusals::default();
+async fn accept_loop(socket: TcpListener, server: Arc<Server>, clients: Arc<ConnectionLimiter>) {
+    let mut logged = false;
+    let rejection_log = RejectionLog::default();
     loop {
         match socket.accept().await {
             Ok((connection, peer)) => {
-                told = false;
+                logged = false;
                 if let Err(full) = admit(connection, peer, &server, &clients) {
-                    refusals.tell(full, peer.ip());
+                    rejection_log.warn(full, peer.ip());
                 }
             }
             Err(error) => {
-                server.counts.accept_failures.inc();
+                server.metrics.accept_failures.inc();
                 // Log once per outage, since accept is retried many times a second.
-                if !std::mem::replace(&mut told, true) {
+                if !std::mem::replace(&mut logged, true) {
                     tracing::warn!("rpc cannot accept connections: {error}");
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -239,18 +240,18 @@ fn admit(
     connection: TcpStream,
     peer: SocketAddr,
     server: &Arc<Server>,
-    clients: &Arc<Clients>,
-) -> Result<(), Full> {
-    let place = clients.enter(peer.ip()).inspect_err(|full| {
-        let refusal = match full {
-            Full::All => Refusal::Connections,
-            Full::Client => Refusal::ClientConnections,
+    clients: &Arc<ConnectionLimiter>,
+) -> Result<(), LimitReached> {
+    let permit = clients.try_acquire(peer.ip()).inspect_err(|full| {
+        let reason = match full {
+            LimitReached::All => RejectReason::Connections,
+            LimitReached::Client => RejectReason::ClientConnections,
         };
-        server.counts.refused.with([refusal.into()]).inc();
+        server.metrics.rejected.with([reason.into()]).inc();
     })?;
     let serving = Arc::clone(server);
     server.tasks.spawn(async move {
-        let _open = (GaugeGuard::new(&serving.counts.open), place);
+        let _open = (GaugeGuard::new(&serving.metrics.open), permit);
         serving.serve(connection, peer).await;
     });
     Ok(())
@@ -259,21 +260,21 @@ fn admit(
 /// Logs rejected connections, once a minute per address. Agents that can never connect show up
 /// nowhere else.
 #[derive(Debug, Default)]
-struct Refusals(OncePerAddress);
+struct RejectionLog(OncePerAddress);
 
-impl Refusals {
-    fn tell(&self, full: Full, address: IpAddr) {
+impl RejectionLog {
+    fn warn(&self, full: LimitReached, address: IpAddr) {
         let address = address.to_canonical();
-        if !self.0.is_due(address) {
+        if !self.0.should_log(address) {
             return;
         }
         match full {
-            Full::Client => tracing::warn!(
+            LimitReached::Client => tracing::warn!(
                 "refused a connection of {address}: it has as many as one address may have \
                  (limits.rpc_max_conns_per_client, fewer where ulimit -n is low); agents there cannot \
                  reach this server"
             ),
-            Full::All => tracing::warn!(
+            LimitReached::All => tracing::warn!(
                 "refused a connection of {address}: this server has as many as it takes (a quarter \
                  of ulimit -n, at most 16,384; LimitNOFILE in its systemd unit raises that)"
             ),

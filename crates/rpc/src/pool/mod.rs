@@ -10,8 +10,8 @@
 //! **Invariant**: there is at most one dial in flight per server. Concurrent callers share its
 //! result.
 
+mod call_limits;
 mod mux;
-mod places;
 mod probe;
 
 use std::collections::HashMap;
@@ -29,21 +29,21 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
-use herald_base::metrics::{GaugeGuard, Metrics, figures};
+use herald_base::metrics::{GaugeGuard, Metrics, metrics};
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
-use self::mux::{Mux, UnderWay};
-use self::places::Places;
+use self::call_limits::CallLimits;
+use self::mux::{InFlightGuard, Mux};
 use self::probe::Probe;
-use super::codec::{Budget, ValueReader};
+use super::codec::{MemoryBudget, ValueReader};
 use super::dial::{self, dial_from};
-use super::octet;
+use super::protocol;
 use super::yamux::{Opener, Settings, Stream};
 
 /// Maximum bytes of partly read responses, across all muxes. A key listing can be as large as the
 /// store.
-const HELD_OCTETS_MAX: usize = 2 << 30;
+const MAX_RESPONSE_MEMORY: usize = 2 << 30;
 
 /// Limits and timeouts of a pool.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -56,14 +56,14 @@ pub struct PoolConfig {
     pub idle_timeout: Duration,
     /// Maximum idle streams retained per mux. Default 32.
     #[default(32)]
-    pub idle_streams_max: usize,
+    pub max_idle_streams: usize,
     /// Maximum streams in use on one mux; further calls wait. Default 256, because Consul 1.8
     /// servers reset streams once that many are waiting to be accepted.
     #[default(256)]
-    pub streams_max: usize,
+    pub max_streams: usize,
     /// Maximum size of a response, in bytes. Default 2 GiB.
-    #[default(HELD_OCTETS_MAX)]
-    pub answer_octets_max: usize,
+    #[default(MAX_RESPONSE_MEMORY)]
+    pub max_response_bytes: usize,
     /// TLS for connections to servers. The default, `None`, uses plaintext.
     pub tls: Option<Tls>,
     /// Local address to connect from (`bind_addr`). The default, `None`, lets the OS choose.
@@ -96,9 +96,9 @@ pub enum CallError {
     Deadline(Duration),
 }
 
-figures! {
+metrics! {
     /// Metrics for outbound calls, shared by all of an agent's pools.
-    struct Counts {
+    struct PoolMetrics {
         muxes: Gauge = "rpc_client_sessions", "Pooled sessions with servers";
         dials_failed: Counter = "rpc_client_dials_failed",
             "Connections to servers that could not be opened";
@@ -112,72 +112,72 @@ figures! {
 #[derive(Clone, Debug)]
 pub struct Pool {
     inner: Arc<Inner>,
-    places: Arc<Places>,
+    limits: Arc<CallLimits>,
 }
 
 #[derive(Debug)]
 struct Inner {
     config: PoolConfig,
-    budget: Budget,
-    counts: Counts,
+    budget: MemoryBudget,
+    metrics: PoolMetrics,
     tasks: Tasks,
-    servers: Mutex<HashMap<SocketAddr, Arc<Server>>>,
+    servers: Mutex<HashMap<SocketAddr, Arc<ServerState>>>,
 }
 
 /// The connection state of one server.
 #[derive(Debug)]
-struct Server {
+struct ServerState {
     address: SocketAddr,
     /// The number of completed dials.
     dials: AtomicU64,
     /// Locked while dialling, so that callers share one dial.
-    slot: tokio::sync::Mutex<Slot>,
+    slot: tokio::sync::Mutex<MuxSlot>,
     probe: tokio::sync::Mutex<Probe>,
     /// Cancelled when the server is evicted.
-    lost: CancellationToken,
+    evicted: CancellationToken,
 }
 
 #[derive(Debug, Default)]
-struct Slot {
+struct MuxSlot {
     mux: Option<Arc<Mux>>,
     /// The error of the last dial, if it failed.
-    failure: Option<(io::ErrorKind, String)>,
+    dial_error: Option<(io::ErrorKind, String)>,
 }
 
 /// A permit and a stream: everything a call needs before it sends.
-struct Ready {
+struct Checkout {
     mux: Arc<Mux>,
     stream: ValueReader<Stream>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Pool {
     /// Creates an empty pool.
     pub fn new(config: PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
-            places: Arc::new(Places::new(config.streams_max)),
+            limits: Arc::new(CallLimits::new(config.max_streams)),
             inner: Arc::new(Inner {
                 config,
-                budget: Budget::new(HELD_OCTETS_MAX),
-                counts: metrics.set(Counts::new),
+                budget: MemoryBudget::new(MAX_RESPONSE_MEMORY),
+                metrics: metrics.get_or_register(PoolMetrics::new),
                 tasks: tasks.clone(),
                 servers: Mutex::default(),
             }),
         }
     }
 
-    /// Returns [`PoolConfig::streams_max`].
-    pub fn streams_max(&self) -> usize {
-        self.inner.config.streams_max
+    /// Returns [`PoolConfig::max_streams`].
+    pub fn max_streams(&self) -> usize {
+        self.inner.config.max_streams
     }
 
     /// Returns a pool that shares the muxes but has its own limit on concurrent calls per server,
     /// so that its calls never make other calls wait.
     #[must_use]
-    pub fn with_places(&self, streams_max: usize) -> Self {
+    pub fn with_separate_limit(&self, max_streams: usize) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
-            places: Arc::new(Places::new(streams_max)),
+            limits: Arc::new(CallLimits::new(max_streams)),
         }
     }
 
@@ -194,19 +194,19 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
         let inner = &self.inner;
-        inner.counts.calls.inc();
-        let places = self.places.at(server);
-        let called = inner.call(server, places, method, body, deadline).await;
-        called.inspect_err(|error| {
-            inner.counts.failures.with([error.into()]).inc();
+        inner.metrics.calls.inc();
+        let permits = self.limits.for_server(server);
+        let outcome = inner.call(server, permits, method, body, deadline).await;
+        outcome.inspect_err(|error| {
+            inner.metrics.failures.with([error.into()]).inc();
         })
     }
 
     /// Evicts a failed server. Calls that are waiting for it fail immediately, rather than when the
     /// connection times out. A later call dials again.
-    pub fn give_up(&self, server: SocketAddr) {
+    pub fn evict(&self, server: SocketAddr) {
         if let Some(server) = self.inner.lock().remove(&server) {
-            server.lost.cancel();
+            server.evicted.cancel();
         }
     }
 }
@@ -215,35 +215,35 @@ impl Inner {
     async fn call(
         &self,
         address: SocketAddr,
-        places: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
         method: &str,
         body: &[u8],
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
-        let begin = clock::now();
-        let server = self.server(address);
+        let started = clock::now();
+        let server = self.server_state(address);
         let ready = tokio::select! {
             biased;
-            ready = self.ready(&server, places, deadline) => ready,
-            () = server.lost.cancelled() => Err(lost()),
+            ready = self.checkout(&server, permits, deadline) => ready,
+            () = server.evicted.cancelled() => Err(evicted_error()),
         };
         let mut ready = ready.map_err(|source| CallError::Connect {
             server: address,
             source,
         })?;
         let mux = Arc::clone(&ready.mux);
-        let _under_way = UnderWay::begin(&mux);
-        let octets_max = self.config.answer_octets_max;
-        let answer = mux.exchange(&mut ready.stream, method, body, octets_max);
-        let late = |_| {
+        let _in_flight = InFlightGuard::new(&mux);
+        let max_bytes = self.config.max_response_bytes;
+        let response = mux.exchange(&mut ready.stream, method, body, max_bytes);
+        let timed_out = |_| {
             Err(CallError::Deadline(
-                deadline.saturating_duration_since(begin),
+                deadline.saturating_duration_since(started),
             ))
         };
         let result = tokio::select! {
             biased;
-            result = timeout_at(deadline, answer) => result.unwrap_or_else(late),
-            () = server.lost.cancelled() => return Err(CallError::Broken(lost())),
+            result = timeout_at(deadline, response) => result.unwrap_or_else(timed_out),
+            () = server.evicted.cancelled() => return Err(CallError::Broken(evicted_error())),
         };
         if let Err(CallError::Remote(_)) = &result {
             // Close the stream cleanly, as Consul agents do. If that times out, dropping it resets
@@ -251,82 +251,87 @@ impl Inner {
             drop(timeout_at(deadline, ready.stream.stream().shutdown()).await);
         }
         let result = result?;
-        mux.keep(ready.stream, self.config.idle_streams_max);
+        mux.recycle(ready.stream, self.config.max_idle_streams);
         Ok(result)
     }
 
     /// Acquires a permit and a stream to `server`, before `deadline`.
-    async fn ready(
+    async fn checkout(
         &self,
-        server: &Arc<Server>,
-        places: Arc<Semaphore>,
+        server: &Arc<ServerState>,
+        permits: Arc<Semaphore>,
         deadline: Instant,
-    ) -> io::Result<Ready> {
-        let place = timeout_at(deadline, places.acquire_owned()).await;
-        let place = place.map_err(|_| crowded())?.map_err(io::Error::other)?;
-        let found = timeout_at(deadline, self.stream(server)).await;
-        let (mux, stream) = found.unwrap_or_else(|_| Err(dial::late(server.address)))?;
+    ) -> io::Result<Checkout> {
+        let permit = timeout_at(deadline, permits.acquire_owned()).await;
+        let permit = permit
+            .map_err(|_| permit_timeout_error())?
+            .map_err(io::Error::other)?;
+        let found = timeout_at(deadline, self.open_stream(server)).await;
+        let (mux, stream) = found.unwrap_or_else(|_| Err(dial::timeout_error(server.address)))?;
         // `timeout_at` ignores the deadline if its future is immediately ready.
         if clock::now() >= deadline {
-            return Err(dial::late(server.address));
+            return Err(dial::timeout_error(server.address));
         }
-        Ok(Ready {
+        Ok(Checkout {
             mux,
             stream,
-            _place: place,
+            _permit: permit,
         })
     }
 
-    async fn stream(&self, server: &Arc<Server>) -> io::Result<(Arc<Mux>, ValueReader<Stream>)> {
-        let mux = self.mux(server).await?;
-        if let Ok(stream) = mux.stream(&self.budget) {
+    async fn open_stream(
+        &self,
+        server: &Arc<ServerState>,
+    ) -> io::Result<(Arc<Mux>, ValueReader<Stream>)> {
+        let mux = self.get_or_dial(server).await?;
+        if let Ok(stream) = mux.take_stream(&self.budget) {
             return Ok((mux, stream));
         }
         // The mux has just closed or accepts no more streams. Retry once with a new one.
-        let mux = self.mux(server).await?;
-        let stream = mux.stream(&self.budget)?;
+        let mux = self.get_or_dial(server).await?;
+        let stream = mux.take_stream(&self.budget)?;
         Ok((mux, stream))
     }
 
-    fn server(&self, address: SocketAddr) -> Arc<Server> {
+    fn server_state(&self, address: SocketAddr) -> Arc<ServerState> {
         let mut servers = self.lock();
         if let Some(server) = servers.get(&address) {
             return Arc::clone(server);
         }
         // Forget servers that have neither calls nor a connection.
         servers.retain(|_, server| Arc::strong_count(server) > 1 || server.is_connected());
-        let server = Arc::new(Server {
+        let server = Arc::new(ServerState {
             address,
             dials: AtomicU64::new(0),
             slot: tokio::sync::Mutex::default(),
             probe: tokio::sync::Mutex::default(),
-            lost: CancellationToken::new(),
+            evicted: CancellationToken::new(),
         });
         servers.insert(address, Arc::clone(&server));
         server
     }
 
     /// Returns the open mux to `server`, dialling if there is none.
-    async fn mux(&self, server: &Arc<Server>) -> io::Result<Arc<Mux>> {
-        let seen = server.dials.load(Ordering::Acquire);
+    async fn get_or_dial(&self, server: &Arc<ServerState>) -> io::Result<Arc<Mux>> {
+        let dials_before = server.dials.load(Ordering::Acquire);
         let mut slot = server.slot.lock().await;
         if let Some(mux) = slot.mux.as_ref().filter(|it| it.is_open()) {
             return Ok(Arc::clone(mux));
         }
         // Callers that waited during the dial share its failure.
-        if let Some((kind, text)) = &slot.failure
-            && server.dials.load(Ordering::Acquire) != seen
+        if let Some((kind, message)) = &slot.dial_error
+            && server.dials.load(Ordering::Acquire) != dials_before
         {
-            return Err(io::Error::new(*kind, text.clone()));
+            return Err(io::Error::new(*kind, message.clone()));
         }
-        *slot = Slot::default();
+        *slot = MuxSlot::default();
         let dialled = self.dial(server.address).await;
         server.dials.fetch_add(1, Ordering::AcqRel);
         let opener = dialled.inspect_err(|error| {
-            self.counts.dials_failed.inc();
-            slot.failure = Some((error.kind(), error.to_string()));
+            self.metrics.dials_failed.inc();
+            slot.dial_error = Some((error.kind(), error.to_string()));
         })?;
-        let mux = Arc::new(Mux::new(opener, GaugeGuard::new(&self.counts.muxes)));
+        let mux = Arc::new(Mux::new(opener, GaugeGuard::new(&self.metrics.muxes)));
         slot.mux = Some(Arc::clone(&mux));
         drop(slot);
         self.close_when_idle(server, &mux);
@@ -336,23 +341,23 @@ impl Inner {
     /// Dials a new mux, within the dial timeout.
     async fn dial(&self, server: SocketAddr) -> io::Result<Opener> {
         let (tls, source) = (self.config.tls.as_ref(), self.config.source);
-        let dialled = dial_from(source, server, octet::MUX, tls);
+        let dialled = dial_from(source, server, protocol::MUX, tls);
         let dialled = tokio::time::timeout(self.config.dial_timeout, dialled).await;
-        let connection = dialled.unwrap_or_else(|_| Err(dial::late(server)))?;
+        let connection = dialled.unwrap_or_else(|_| Err(dial::timeout_error(server)))?;
         let settings = Settings {
-            streams_max: 0,
+            max_streams: 0,
             ..self.config.mux.clone()
         };
         Ok(Opener::start(connection, settings, &self.tasks))
     }
 
     /// Spawns a task that drops the mux once it is idle. The mux closes with its last stream.
-    fn close_when_idle(&self, server: &Arc<Server>, mux: &Arc<Mux>) {
+    fn close_when_idle(&self, server: &Arc<ServerState>, mux: &Arc<Mux>) {
         let (server, mux) = (Arc::downgrade(server), Arc::downgrade(mux));
         let timeout = self.config.idle_timeout;
         self.tasks.spawn(async move {
             loop {
-                let Some(until) = mux.upgrade().map(|it| it.idle_until(timeout)) else {
+                let Some(until) = mux.upgrade().map(|it| it.idle_deadline(timeout)) else {
                     return;
                 };
                 tokio::time::sleep_until(until).await;
@@ -361,7 +366,7 @@ impl Inner {
                 };
                 let mut slot = server.slot.lock().await;
                 // Check again: the mux may have been used during the sleep.
-                if mux.idle_until(timeout) <= clock::now() {
+                if mux.idle_deadline(timeout) <= clock::now() {
                     slot.mux.take_if(|it| Arc::ptr_eq(it, &mux));
                     return;
                 }
@@ -370,12 +375,12 @@ impl Inner {
     }
 
     /// Locks the server table, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Arc<Server>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Arc<ServerState>>> {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Server {
+impl ServerState {
     fn is_connected(&self) -> bool {
         let slot = self.slot.try_lock();
         slot.map_or(true, |slot| slot.mux.is_some())
@@ -383,15 +388,15 @@ impl Server {
 }
 
 /// Returns the error for a call whose server was evicted.
-fn lost() -> io::Error {
-    let text = "the server has failed";
-    io::Error::new(io::ErrorKind::ConnectionAborted, text)
+fn evicted_error() -> io::Error {
+    let message = "the server has failed";
+    io::Error::new(io::ErrorKind::ConnectionAborted, message)
 }
 
 /// Returns the error for a call that timed out waiting for a permit.
-fn crowded() -> io::Error {
-    let text = "no stream became free in time";
-    io::Error::new(io::ErrorKind::TimedOut, text)
+fn permit_timeout_error() -> io::Error {
+    let message = "no stream became free in time";
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 #[cfg(test)]

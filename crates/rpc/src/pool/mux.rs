@@ -15,12 +15,12 @@ use herald_base::metrics::GaugeGuard;
 
 use super::CallError;
 use crate::codec::{
-    Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
+    FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
 };
 use crate::yamux::{Opener, Stream};
 
 /// Maximum size of the error message in a response header, in bytes.
-const ERROR_OCTETS_MAX: usize = 64 << 10;
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// A mux to one server. It closes once it and all its streams are dropped.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(super) struct Mux {
     /// Sequence number of the last call.
     sequence: AtomicU64,
     state: Mutex<State>,
-    _counted: GaugeGuard,
+    _gauge: GaugeGuard,
 }
 
 #[derive(Debug)]
@@ -37,23 +37,23 @@ struct State {
     /// Streams available for reuse, with the most recently used one last.
     idle: Vec<ValueReader<Stream>>,
     /// The number of calls in flight.
-    calls: usize,
+    in_flight: usize,
     /// When the last call ended.
-    since: Instant,
+    idle_since: Instant,
 }
 
 impl Mux {
     /// Creates a mux with no streams.
-    pub(super) fn new(opener: Opener, counted: GaugeGuard) -> Self {
+    pub(super) fn new(opener: Opener, gauge: GaugeGuard) -> Self {
         Self {
             opener,
             sequence: AtomicU64::new(0),
             state: Mutex::new(State {
                 idle: Vec::new(),
-                calls: 0,
-                since: clock::now(),
+                in_flight: 0,
+                idle_since: clock::now(),
             }),
-            _counted: counted,
+            _gauge: gauge,
         }
     }
 
@@ -66,28 +66,28 @@ impl Mux {
     ///
     /// # Errors
     /// The mux has closed or accepts no more streams. Nothing was sent.
-    pub(super) fn stream(&self, budget: &Budget) -> io::Result<ValueReader<Stream>> {
+    pub(super) fn take_stream(&self, budget: &MemoryBudget) -> io::Result<ValueReader<Stream>> {
         loop {
             // Release the lock before polling the stream.
-            let kept = self.lock().idle.pop();
-            let Some(mut stream) = kept else {
+            let idle = self.lock().idle.pop();
+            let Some(mut stream) = idle else {
                 let stream = self.opener.open()?;
                 return Ok(ValueReader::new(stream, budget.clone()));
             };
-            if is_quiet(&mut stream) {
+            if is_reusable(&mut stream) {
                 return Ok(stream);
             }
         }
     }
 
     /// Retains a stream for reuse after a successful call, unless too many are idle already.
-    pub(super) fn keep(&self, mut stream: ValueReader<Stream>, streams_max: usize) {
+    pub(super) fn recycle(&self, mut stream: ValueReader<Stream>, max_idle: usize) {
         // Polling also releases the memory that the response reserved.
-        if !is_quiet(&mut stream) {
+        if !is_reusable(&mut stream) {
             return;
         }
         let mut state = self.lock();
-        if state.idle.len() < streams_max {
+        if state.idle.len() < max_idle {
             state.idle.push(stream);
         }
     }
@@ -101,17 +101,18 @@ impl Mux {
         incoming: &mut ValueReader<Stream>,
         method: &str,
         body: &[u8],
-        octets_max: usize,
+        max_bytes: usize,
     ) -> Result<Vec<u8>, CallError> {
         let request = RequestHeader {
             method: method.to_owned(),
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
         };
-        let answered = answer(incoming, &request, body, octets_max).await;
-        let (header, result) = answered.map_err(|error| CallError::Broken(told(error)))?;
+        let response = round_trip(incoming, &request, body, max_bytes).await;
+        let (header, result) =
+            response.map_err(|error| CallError::Broken(to_consul_error(error)))?;
         if header.sequence != request.sequence {
-            let text = "the response has the wrong sequence number";
-            let other = io::Error::new(io::ErrorKind::InvalidData, text);
+            let message = "the response has the wrong sequence number";
+            let other = io::Error::new(io::ErrorKind::InvalidData, message);
             return Err(CallError::Broken(other));
         }
         if header.error.is_empty() {
@@ -122,10 +123,10 @@ impl Mux {
 
     /// Returns when the mux will have been idle for `timeout`, counting from now if a call is in
     /// flight.
-    pub(super) fn idle_until(&self, timeout: Duration) -> Instant {
+    pub(super) fn idle_deadline(&self, timeout: Duration) -> Instant {
         let state = self.lock();
-        let since = match state.calls {
-            0 => state.since,
+        let since = match state.in_flight {
+            0 => state.idle_since,
             _ => clock::now(),
         };
         since + timeout
@@ -138,52 +139,54 @@ impl Mux {
 }
 
 /// Counts a call as in flight until it is dropped.
-pub(super) struct UnderWay<'a>(&'a Mux);
+pub(super) struct InFlightGuard<'a>(&'a Mux);
 
-impl<'a> UnderWay<'a> {
+impl<'a> InFlightGuard<'a> {
     /// Records the start of a call.
-    pub(super) fn begin(mux: &'a Mux) -> Self {
-        mux.lock().calls += 1;
+    pub(super) fn new(mux: &'a Mux) -> Self {
+        mux.lock().in_flight += 1;
         Self(mux)
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.calls -= 1;
-        state.since = clock::now();
+        state.in_flight -= 1;
+        state.idle_since = clock::now();
     }
 }
 
 /// Sends a request in a single write and reads the response.
-async fn answer(
+async fn round_trip(
     incoming: &mut ValueReader<Stream>,
     header: &RequestHeader,
     body: &[u8],
-    octets_max: usize,
+    max_bytes: usize,
 ) -> Result<(ResponseHeader, Vec<u8>), FrameError> {
     let mut request = Vec::with_capacity(64 + header.method.len() + body.len());
     header.write(&mut request);
     request.extend_from_slice(body);
     incoming.stream().write_all(&request).await?;
     drop(request);
-    let end = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let header = incoming.value(HEADER_OCTETS_MAX + ERROR_OCTETS_MAX).await?;
-    let header = ResponseHeader::read(&header.ok_or_else(end)?)?;
-    let result = incoming.value(octets_max).await?.ok_or_else(end)?;
+    let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
+    let header = incoming
+        .next_value(MAX_HEADER_BYTES + MAX_ERROR_BYTES)
+        .await?;
+    let header = ResponseHeader::read(&header.ok_or_else(eof)?)?;
+    let result = incoming.next_value(max_bytes).await?.ok_or_else(eof)?;
     Ok((header, result))
 }
 
 /// Returns whether an idle stream has neither unexpected data nor EOF pending.
-fn is_quiet(stream: &mut ValueReader<Stream>) -> bool {
-    let mut begun = pin!(stream.begin());
+fn is_reusable(stream: &mut ValueReader<Stream>) -> bool {
+    let mut readable = pin!(stream.wait_for_data());
     let mut context = Context::from_waker(Waker::noop());
-    begun.as_mut().poll(&mut context).is_pending()
+    readable.as_mut().poll(&mut context).is_pending()
 }
 
 /// Converts an error to the wording that Consul clients know.
-fn told(error: FrameError) -> io::Error {
+fn to_consul_error(error: FrameError) -> io::Error {
     match error {
         FrameError::Io(error) => match error.kind() {
             kind @ io::ErrorKind::ConnectionReset => io::Error::new(kind, "connection reset"),

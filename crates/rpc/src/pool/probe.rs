@@ -22,34 +22,34 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Ping state for one server. Waiting calls queue on its lock, and the holder sends the pings.
 #[derive(Debug, Default)]
 pub(super) struct Probe {
-    sent: Option<Instant>,
+    last_sent: Option<Instant>,
     /// When a ping last failed.
-    missed: Option<Instant>,
+    last_missed: Option<Instant>,
 }
 
 impl Pool {
     /// Waits until the server at `address` misses a ping. Sends none during the first second.
-    pub(crate) async fn until_silent(&self, address: SocketAddr) {
+    pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
         if self.inner.config.mux.ping_interval <= INTERVAL {
             // The mux detects this itself, and is not misled by a ping that is queued on a slow
             // link.
             return std::future::pending().await;
         }
-        let begin = clock::now();
+        let started = clock::now();
         sleep(INTERVAL).await;
-        let server = self.inner.server(address);
+        let server = self.inner.server_state(address);
         let mut probe = server.probe.lock().await;
-        while probe.missed.is_none_or(|missed| missed < begin) {
-            sleep_until(probe.sent.map_or(begin, |sent| sent + INTERVAL)).await;
-            let deadline = *probe.sent.insert(clock::now()) + INTERVAL;
+        while probe.last_missed.is_none_or(|missed| missed < started) {
+            sleep_until(probe.last_sent.map_or(started, |sent| sent + INTERVAL)).await;
+            let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;
             // Use a separate permit, since the waiting calls may hold all of the pool's.
-            let place = Arc::new(Semaphore::new(1));
+            let permits = Arc::new(Semaphore::new(1));
             let ping = self
                 .inner
-                .call(address, place, "Status.Ping", &[0x80], deadline);
+                .call(address, permits, "Status.Ping", &[0x80], deadline);
             // An error response also shows that the server is alive.
             if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {
-                probe.missed = Some(clock::now());
+                probe.last_missed = Some(clock::now());
             }
         }
     }

@@ -7,18 +7,18 @@ use tokio::time::{pause, resume};
 use herald_base::tls::TlsConfig;
 
 use super::*;
-use crate::test_server::{NOTHING, PATIENCE, TestServer, later};
+use crate::test_server::{EMPTY_REQUEST, TIMEOUT, TestServer, far_deadline};
 
-type Called = Result<Vec<u8>, CallError>;
+type CallOutcome = Result<Vec<u8>, CallError>;
 
 /// A pool with its metrics and tasks.
-struct Watched {
+struct TestPool {
     pool: Pool,
     metrics: Metrics,
     tasks: Tasks,
 }
 
-impl Watched {
+impl TestPool {
     fn new(config: PoolConfig) -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         Self {
@@ -28,22 +28,27 @@ impl Watched {
         }
     }
 
-    async fn call(&self, server: SocketAddr, method: &str) -> Called {
-        self.pool.call(server, method, NOTHING, later()).await
+    async fn call(&self, server: SocketAddr, method: &str) -> CallOutcome {
+        self.pool
+            .call(server, method, EMPTY_REQUEST, far_deadline())
+            .await
     }
 
     /// Makes `count` concurrent calls.
-    async fn call_often(&self, count: usize, server: SocketAddr) -> Vec<Called> {
+    async fn call_concurrently(&self, count: usize, server: SocketAddr) -> Vec<CallOutcome> {
         let mut calls = JoinSet::new();
         for _ in 0..count {
             let pool = self.pool.clone();
-            calls.spawn(async move { pool.call(server, "Test.Echo", NOTHING, later()).await });
+            calls.spawn(async move {
+                pool.call(server, "Test.Echo", EMPTY_REQUEST, far_deadline())
+                    .await
+            });
         }
         calls.join_all().await
     }
 
-    fn assert_counted(&self, line: &str) {
-        let text = self.metrics.text();
+    fn assert_metric(&self, line: &str) {
+        let text = self.metrics.to_openmetrics();
         assert_eq!(text.matches(line).count(), 1, "{line} in\n{text}");
     }
 
@@ -51,13 +56,16 @@ impl Watched {
     fn park(&self, server: SocketAddr) {
         let pool = self.pool.clone();
         self.tasks.spawn(async move {
-            drop(pool.call(server, "Test.Park", NOTHING, later()).await);
+            drop(
+                pool.call(server, "Test.Park", EMPTY_REQUEST, far_deadline())
+                    .await,
+            );
         });
     }
 }
 
 /// Asserts that the paused clock is at `point`, allowing for timer rounding.
-fn assert_reached(point: Instant) {
+fn assert_clock_at(point: Instant) {
     let over = clock::now().checked_duration_since(point);
     assert!(
         over.is_some_and(|it| it < Duration::from_millis(50)),
@@ -65,17 +73,17 @@ fn assert_reached(point: Instant) {
     );
 }
 
-fn small() -> PoolConfig {
+fn small_config() -> PoolConfig {
     PoolConfig {
-        streams_max: 2,
-        idle_streams_max: 1,
+        max_streams: 2,
+        max_idle_streams: 1,
         idle_timeout: Duration::from_secs(20),
         ..PoolConfig::default()
     }
 }
 
 /// Returns a listener that never responds, and a pool that waits for a TLS handshake from it.
-async fn silent() -> (TcpListener, SocketAddr, Watched) {
+async fn silent_server() -> (TcpListener, SocketAddr, TestPool) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tls = Tls::load(&TlsConfig::default(), "server.dc1.consul").unwrap();
@@ -83,376 +91,381 @@ async fn silent() -> (TcpListener, SocketAddr, Watched) {
         tls: Some(tls),
         ..PoolConfig::default()
     };
-    (listener, address, Watched::new(config))
+    (listener, address, TestPool::new(config))
 }
 
 #[tokio::test]
-async fn calls_of_all_kinds_share_one_connection_and_keep_none_of_another_kind_waiting() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    let waits = watched.pool.with_places(1);
-    let parked = waits.clone();
+async fn separate_limits_share_a_connection_without_blocking_each_other() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let limited = client.pool.with_separate_limit(1);
+    let parked = limited.clone();
     let address = server.address;
-    watched.tasks.spawn(async move {
-        drop(parked.call(address, "Test.Park", NOTHING, later()).await);
+    client.tasks.spawn(async move {
+        drop(
+            parked
+                .call(address, "Test.Park", EMPTY_REQUEST, far_deadline())
+                .await,
+        );
     });
-    server.sees(|seen| seen.count("Test.Park") == 1).await;
-    watched.call(address, "Test.Echo").await.unwrap();
+    server.wait_for(|stats| stats.count("Test.Park") == 1).await;
+    client.call(address, "Test.Echo").await.unwrap();
     // Its only permit is taken.
     let soon = clock::now() + Duration::from_millis(50);
-    let error = waits.call(address, "Test.Echo", NOTHING, soon).await;
+    let error = limited
+        .call(address, "Test.Echo", EMPTY_REQUEST, soon)
+        .await;
     assert!(matches!(error, Err(CallError::Connect { .. })), "{error:?}");
-    assert_eq!(server.seen().connections, 1);
+    assert_eq!(server.stats().connections, 1);
 }
 
 #[tokio::test]
-async fn connections_come_from_the_address_that_the_agent_binds() {
+async fn connections_use_the_configured_source_address() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = listener.local_addr().unwrap();
     let source = IpAddr::from([127, 0, 0, 77]);
-    let watched = Watched::new(PoolConfig {
+    let client = TestPool::new(PoolConfig {
         source: Some(source),
         ..PoolConfig::default()
     });
-    watched.park(server);
-    let accepted = tokio::time::timeout(PATIENCE, listener.accept()).await;
+    client.park(server);
+    let accepted = tokio::time::timeout(TIMEOUT, listener.accept()).await;
     let (_, peer) = accepted.unwrap().unwrap();
     assert_eq!(peer.ip(), source);
 }
 
 /// Returns an address that nothing listens on.
-async fn nobody() -> SocketAddr {
+async fn unused_address() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap()
 }
 
 #[tokio::test]
-async fn calls_after_each_other_share_one_stream() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
+async fn sequential_calls_reuse_one_stream() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     for number in 0..20_u8 {
         let body = [number];
-        let called = watched
+        let outcome = client
             .pool
-            .call(server.address, "Test.Echo", &body, later());
-        assert_eq!(called.await.unwrap(), body);
+            .call(server.address, "Test.Echo", &body, far_deadline());
+        assert_eq!(outcome.await.unwrap(), body);
     }
-    let seen = server.seen();
-    assert_eq!((seen.connections, seen.streams), (1, 1));
-    watched.assert_counted("herald_rpc_client_calls_total 20");
-    watched.assert_counted("herald_rpc_client_sessions 1");
+    let stats = server.stats();
+    assert_eq!((stats.connections, stats.streams), (1, 1));
+    client.assert_metric("herald_rpc_client_calls_total 20");
+    client.assert_metric("herald_rpc_client_sessions 1");
 }
 
 #[tokio::test]
-async fn a_result_comes_whole_whatever_its_length() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
+async fn large_response_arrives_intact() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     let mut body = vec![0xdb, 0, 0x20, 0, 0];
     body.resize(body.len() + (2 << 20), b'x');
-    let called = watched
+    let outcome = client
         .pool
-        .call(server.address, "Test.Echo", &body, later());
-    assert!(called.await.unwrap() == body);
+        .call(server.address, "Test.Echo", &body, far_deadline());
+    assert!(outcome.await.unwrap() == body);
     // The response's memory is released even though the stream is retained.
-    assert_eq!(server.seen().streams, 1);
-    assert!(watched.pool.inner.budget.has(HELD_OCTETS_MAX));
+    assert_eq!(server.stats().streams, 1);
+    assert!(client.pool.inner.budget.has_available(MAX_RESPONSE_MEMORY));
 }
 
 #[tokio::test]
-async fn a_longer_result_than_is_allowed_breaks_the_stream() {
+async fn oversized_response_breaks_the_stream() {
     let config = PoolConfig {
-        answer_octets_max: 1_000,
-        ..small()
+        max_response_bytes: 1_000,
+        ..small_config()
     };
-    let (server, watched) = (TestServer::start().await, Watched::new(config));
+    let (server, client) = (TestServer::start().await, TestPool::new(config));
     let mut body = vec![0xda, 0x10, 0];
     body.resize(body.len() + 0x1000, b'x');
-    let called = watched
+    let outcome = client
         .pool
-        .call(server.address, "Test.Echo", &body, later());
-    let error = called.await.unwrap_err();
+        .call(server.address, "Test.Echo", &body, far_deadline());
+    let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
-    server.sees(|seen| seen.reset == 1).await;
+    server.wait_for(|stats| stats.reset == 1).await;
 }
 
 #[tokio::test]
-async fn a_result_may_be_as_long_as_a_list_of_all_keys() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    let result = watched.call(server.address, "Test.Huge").await.unwrap();
+async fn default_limit_allows_responses_over_64_mib() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let result = client.call(server.address, "Test.Huge").await.unwrap();
     assert!(result.len() > 64 << 20);
 }
 
 #[tokio::test]
-async fn an_error_of_the_server_finishes_its_stream() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    let error = watched.call(server.address, "Test.Fail").await.unwrap_err();
+async fn remote_error_closes_the_stream_cleanly() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let error = client.call(server.address, "Test.Fail").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: no such node");
     assert!(matches!(error, CallError::Remote(text) if text == "no such node"));
-    server.sees(|seen| seen.finished == 1).await;
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    let seen = server.seen();
-    assert_eq!((seen.connections, seen.streams, seen.reset), (1, 2, 0));
-    watched.assert_counted("herald_rpc_client_calls_failed_total{kind=\"remote\"} 1");
+    server.wait_for(|stats| stats.finished == 1).await;
+    client.call(server.address, "Test.Echo").await.unwrap();
+    let stats = server.stats();
+    assert_eq!((stats.connections, stats.streams, stats.reset), (1, 2, 0));
+    client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"remote\"} 1");
 }
 
 #[tokio::test]
-async fn a_call_that_is_dropped_resets_its_stream() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
+async fn dropped_call_resets_its_stream() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     let dropped = tokio::select! {
-        _ = watched.call(server.address, "Test.Park") => false,
-        _ = server.sees(|seen| seen.calls.len() == 1) => true,
+        _ = client.call(server.address, "Test.Park") => false,
+        _ = server.wait_for(|stats| stats.calls.len() == 1) => true,
     };
     assert!(dropped);
-    server.sees(|seen| seen.reset == 1).await;
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    assert_eq!(server.seen().connections, 1);
+    server.wait_for(|stats| stats.reset == 1).await;
+    client.call(server.address, "Test.Echo").await.unwrap();
+    assert_eq!(server.stats().connections, 1);
 }
 
 #[tokio::test]
-async fn a_late_answer_is_a_deadline_and_resets_the_stream() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.call(server.address, "Test.Echo").await.unwrap();
+async fn timed_out_call_resets_its_stream() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.call(server.address, "Test.Echo").await.unwrap();
     pause();
     let limit = Duration::from_secs(5);
     let deadline = clock::now() + limit;
-    let called = watched
+    let outcome = client
         .pool
-        .call(server.address, "Test.Park", NOTHING, deadline);
-    let error = called.await.unwrap_err();
+        .call(server.address, "Test.Park", EMPTY_REQUEST, deadline);
+    let error = outcome.await.unwrap_err();
     assert!(
         matches!(error, CallError::Deadline(it) if it == limit),
         "{error}"
     );
-    assert_reached(deadline);
+    assert_clock_at(deadline);
     resume();
-    server.sees(|seen| seen.reset == 1).await;
-    watched.assert_counted("herald_rpc_client_calls_failed_total{kind=\"deadline\"} 1");
+    server.wait_for(|stats| stats.reset == 1).await;
+    client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"deadline\"} 1");
 }
 
 #[tokio::test]
-async fn a_refused_connection_says_so_in_the_words_of_the_reference() {
-    let (server, watched) = (nobody().await, Watched::new(small()));
-    let error = watched.call(server, "Test.Echo").await.unwrap_err();
+async fn refused_connection_has_consuls_error_message() {
+    let (server, client) = (unused_address().await, TestPool::new(small_config()));
+    let error = client.call(server, "Test.Echo").await.unwrap_err();
     let start = "rpc error getting client: failed to get conn";
     let end = format!("dial tcp {server}: connect: connection refused");
     assert_eq!(error.to_string(), format!("{start}: {end}"));
     assert!(matches!(error, CallError::Connect { server: it, .. } if it == server));
-    watched.assert_counted("herald_rpc_client_dials_failed_total 1");
-    watched.assert_counted("herald_rpc_client_calls_failed_total{kind=\"connect\"} 1");
-    watched.assert_counted("herald_rpc_client_sessions 0");
+    client.assert_metric("herald_rpc_client_dials_failed_total 1");
+    client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"connect\"} 1");
+    client.assert_metric("herald_rpc_client_sessions 0");
 }
 
 #[tokio::test(start_paused = true)]
 async fn callers_share_a_dial_and_its_failure() {
-    let (_listener, address, watched) = silent().await;
+    let (_listener, address, client) = silent_server().await;
     let begin = clock::now();
-    for called in watched.call_often(20, address).await {
-        let error = called.unwrap_err();
+    for outcome in client.call_concurrently(20, address).await {
+        let error = outcome.unwrap_err();
         let text = format!("failed to get conn: dial tcp {address}: i/o timeout");
         assert!(error.to_string().ends_with(&text), "{error}");
         assert!(matches!(error, CallError::Connect { .. }));
     }
     // The callers wait for one timeout together, not one each.
-    assert_reached(begin + Duration::from_secs(10));
-    watched.assert_counted("herald_rpc_client_dials_failed_total 1");
-    watched.assert_counted("herald_rpc_client_calls_failed_total{kind=\"connect\"} 20");
+    assert_clock_at(begin + Duration::from_secs(10));
+    client.assert_metric("herald_rpc_client_dials_failed_total 1");
+    client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"connect\"} 20");
     // A later caller dials again.
-    watched.call(address, "Test.Echo").await.unwrap_err();
-    watched.assert_counted("herald_rpc_client_dials_failed_total 2");
+    client.call(address, "Test.Echo").await.unwrap_err();
+    client.assert_metric("herald_rpc_client_dials_failed_total 2");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_while_dialling_means_that_nothing_was_sent() {
-    let (_listener, address, watched) = silent().await;
+async fn timeout_while_dialling_is_a_connect_error() {
+    let (_listener, address, client) = silent_server().await;
     let deadline = clock::now() + Duration::from_secs(3);
-    let called = watched.pool.call(address, "Test.Echo", NOTHING, deadline);
-    let error = called.await.unwrap_err();
+    let outcome = client
+        .pool
+        .call(address, "Test.Echo", EMPTY_REQUEST, deadline);
+    let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
-    assert_reached(deadline);
+    assert_clock_at(deadline);
 }
 
 #[tokio::test]
 async fn nothing_is_sent_after_the_deadline() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    let called = watched
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.call(server.address, "Test.Echo").await.unwrap();
+    let outcome = client
         .pool
-        .call(server.address, "Test.Park", NOTHING, clock::now());
-    let error = called.await.unwrap_err();
+        .call(server.address, "Test.Park", EMPTY_REQUEST, clock::now());
+    let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    assert_eq!(server.seen().calls, ["Test.Echo", "Test.Echo"]);
+    client.call(server.address, "Test.Echo").await.unwrap();
+    assert_eq!(server.stats().calls, ["Test.Echo", "Test.Echo"]);
 }
 
 #[tokio::test]
 async fn callers_share_one_new_connection() {
     let config = PoolConfig::default();
-    let (server, watched) = (TestServer::start().await, Watched::new(config));
-    for called in watched.call_often(100, server.address).await {
-        assert_eq!(called.unwrap(), NOTHING);
+    let (server, client) = (TestServer::start().await, TestPool::new(config));
+    for outcome in client.call_concurrently(100, server.address).await {
+        assert_eq!(outcome.unwrap(), EMPTY_REQUEST);
     }
-    assert_eq!(server.seen().connections, 1);
+    assert_eq!(server.stats().connections, 1);
     // At most 32 streams stay idle. The others were closed or reset.
     server
-        .sees(|seen| seen.streams - seen.finished - seen.reset <= 32)
+        .wait_for(|stats| stats.streams - stats.finished - stats.reset <= 32)
         .await;
 }
 
 #[tokio::test]
-async fn calls_beyond_the_places_wait_for_one() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.park(server.address);
-    watched.park(server.address);
-    server.sees(|seen| seen.calls.len() == 2).await;
+async fn calls_over_the_limit_wait_for_a_permit() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.park(server.address);
+    client.park(server.address);
+    server.wait_for(|stats| stats.calls.len() == 2).await;
     pause();
     let deadline = clock::now() + Duration::from_secs(3);
-    let called = watched
+    let outcome = client
         .pool
-        .call(server.address, "Test.Echo", NOTHING, deadline);
-    let error = called.await.unwrap_err();
+        .call(server.address, "Test.Echo", EMPTY_REQUEST, deadline);
+    let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
-    assert_reached(deadline);
+    assert_clock_at(deadline);
     resume();
-    let next = watched.call(server.address, "Test.Echo");
+    let next = client.call(server.address, "Test.Echo");
     // The parked calls end with their tasks, which frees both permits.
-    watched.tasks.stopping().cancel();
-    tokio::time::timeout(PATIENCE, next)
+    client.tasks.stopping().cancel();
+    tokio::time::timeout(TIMEOUT, next)
         .await
         .unwrap()
         .unwrap_err();
 }
 
 #[tokio::test]
-async fn a_mux_without_calls_is_closed() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.call(server.address, "Test.Echo").await.unwrap();
+async fn idle_mux_is_closed() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.call(server.address, "Test.Echo").await.unwrap();
     pause();
     tokio::time::sleep(Duration::from_secs(19)).await;
     resume();
-    watched.call(server.address, "Test.Echo").await.unwrap();
+    client.call(server.address, "Test.Echo").await.unwrap();
     pause();
     // Idle time counts from the last call.
     tokio::time::sleep(Duration::from_secs(19)).await;
-    watched.assert_counted("herald_rpc_client_sessions 1");
-    assert_eq!(server.seen().closed, 0);
+    client.assert_metric("herald_rpc_client_sessions 1");
+    assert_eq!(server.stats().closed, 0);
     tokio::time::sleep(Duration::from_secs(2)).await;
     resume();
-    let seen = server.sees(|seen| seen.closed == 1).await;
-    assert_eq!(seen.connections, 1);
-    watched.assert_counted("herald_rpc_client_sessions 0");
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    assert_eq!(server.seen().connections, 2);
+    let stats = server.wait_for(|stats| stats.closed == 1).await;
+    assert_eq!(stats.connections, 1);
+    client.assert_metric("herald_rpc_client_sessions 0");
+    client.call(server.address, "Test.Echo").await.unwrap();
+    assert_eq!(server.stats().connections, 2);
 }
 
 #[tokio::test]
-async fn a_mux_with_a_call_under_way_is_kept() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.park(server.address);
-    server.sees(|seen| seen.calls.len() == 1).await;
+async fn mux_with_a_call_in_flight_stays_open() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.park(server.address);
+    server.wait_for(|stats| stats.calls.len() == 1).await;
     pause();
     tokio::time::sleep(Duration::from_secs(25)).await;
     resume();
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    let seen = server.seen();
-    assert_eq!((seen.connections, seen.closed), (1, 0));
+    client.call(server.address, "Test.Echo").await.unwrap();
+    let stats = server.stats();
+    assert_eq!((stats.connections, stats.closed), (1, 0));
 }
 
 #[tokio::test]
-async fn a_server_that_goes_breaks_its_calls_and_is_dialled_anew() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    let error = watched.call(server.address, "Test.Cut").await.unwrap_err();
+async fn lost_server_breaks_its_calls_and_is_redialled() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.call(server.address, "Test.Echo").await.unwrap();
+    let error = client.call(server.address, "Test.Cut").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: EOF");
     assert!(matches!(error, CallError::Broken(_)));
-    watched.assert_counted("herald_rpc_client_calls_failed_total{kind=\"broken\"} 1");
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    assert_eq!(server.seen().connections, 2);
+    client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"broken\"} 1");
+    client.call(server.address, "Test.Echo").await.unwrap();
+    assert_eq!(server.stats().connections, 2);
     let address = server.kill().await;
-    let again = TestServer::at(address).await;
+    let again = TestServer::start_at(address).await;
     // The pool may not have noticed yet that the mux has closed.
-    if watched.call(address, "Test.Echo").await.is_err() {
-        watched.call(address, "Test.Echo").await.unwrap();
+    if client.call(address, "Test.Echo").await.is_err() {
+        client.call(address, "Test.Echo").await.unwrap();
     }
-    assert_eq!(again.seen().connections, 1);
+    assert_eq!(again.stats().connections, 1);
 }
 
 #[tokio::test]
-async fn a_server_that_is_given_up_keeps_nobody_waiting() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
+async fn evicting_a_server_fails_its_calls_immediately() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     let other = TestServer::start().await;
-    let given_up = async {
-        server.sees(|seen| seen.count("Test.Park") == 1).await;
-        other.sees(|seen| seen.count("Test.Park") == 1).await;
-        watched.pool.give_up(server.address);
+    let evict = async {
+        server.wait_for(|stats| stats.count("Test.Park") == 1).await;
+        other.wait_for(|stats| stats.count("Test.Park") == 1).await;
+        client.pool.evict(server.address);
     };
-    let waiting = watched.call(server.address, "Test.Park");
-    watched.park(other.address);
-    let (error, ()) = tokio::join!(waiting, given_up);
+    let waiting = client.call(server.address, "Test.Park");
+    client.park(other.address);
+    let (error, ()) = tokio::join!(waiting, evict);
     let error = error.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
     // Its connection is not reused, and the other server's is unaffected.
-    server.sees(|seen| seen.closed == 1).await;
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    assert_eq!(server.seen().connections, 2);
-    assert_eq!(other.seen().reset, 0);
+    server.wait_for(|stats| stats.closed == 1).await;
+    client.call(server.address, "Test.Echo").await.unwrap();
+    assert_eq!(server.stats().connections, 2);
+    assert_eq!(other.stats().reset, 0);
 }
 
 #[tokio::test]
-async fn who_dials_a_server_that_is_given_up_has_sent_nothing() {
-    let (listener, address, watched) = silent().await;
-    let given_up = async {
+async fn eviction_while_dialling_is_a_connect_error() {
+    let (listener, address, client) = silent_server().await;
+    let evict = async {
         drop(listener.accept().await.unwrap());
-        watched.pool.give_up(address);
+        client.pool.evict(address);
     };
-    let (error, ()) = tokio::join!(watched.call(address, "Test.Echo"), given_up);
+    let (error, ()) = tokio::join!(client.call(address, "Test.Echo"), evict);
     let error = error.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_stream_that_the_server_resets_breaks_its_call_only() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    let error = watched
-        .call(server.address, "Test.Reset")
-        .await
-        .unwrap_err();
+async fn stream_reset_breaks_only_its_call() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let error = client.call(server.address, "Test.Reset").await.unwrap_err();
     let text = "rpc error making call: connection reset";
     assert_eq!(error.to_string(), text);
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    assert_eq!(server.seen().connections, 1);
+    client.call(server.address, "Test.Echo").await.unwrap();
+    assert_eq!(server.stats().connections, 1);
 }
 
 #[tokio::test]
-async fn what_is_no_answer_breaks_the_stream() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
+async fn invalid_response_breaks_the_stream() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     for method in ["Test.Other", "Test.Half", "Test.Garbage"] {
-        let error = watched.call(server.address, method).await.unwrap_err();
+        let error = client.call(server.address, method).await.unwrap_err();
         assert!(matches!(error, CallError::Broken(_)), "{method}: {error}");
     }
-    assert_eq!(server.seen().streams, 3);
-    watched.call(server.address, "Test.Echo").await.unwrap();
-    let seen = server.seen();
-    assert_eq!((seen.connections, seen.streams), (1, 4));
+    assert_eq!(server.stats().streams, 3);
+    client.call(server.address, "Test.Echo").await.unwrap();
+    let stats = server.stats();
+    assert_eq!((stats.connections, stats.streams), (1, 4));
 }
 
 #[tokio::test]
-async fn a_stream_with_more_than_one_answer_is_not_used_again() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    let first = watched.call(server.address, "Test.Twice").await;
-    assert_eq!(first.unwrap(), NOTHING);
-    let called = watched
+async fn stream_with_an_extra_response_is_not_reused() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let first = client.call(server.address, "Test.Twice").await;
+    assert_eq!(first.unwrap(), EMPTY_REQUEST);
+    let outcome = client
         .pool
-        .call(server.address, "Test.Echo", &[7], later());
-    assert_eq!(called.await.unwrap(), [7]);
-    assert_eq!(server.seen().streams, 2);
+        .call(server.address, "Test.Echo", &[7], far_deadline());
+    assert_eq!(outcome.await.unwrap(), [7]);
+    assert_eq!(server.stats().streams, 2);
 }
 
 #[tokio::test]
-async fn pools_of_one_agent_count_together() {
+async fn pools_of_one_agent_share_metrics() {
     let (server, metrics, tasks) = (TestServer::start().await, Metrics::new(), Tasks::new());
     for _ in 0..2 {
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
-        let called = pool.call(server.address, "Test.Echo", NOTHING, later());
-        called.await.unwrap();
+        let outcome = pool.call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline());
+        outcome.await.unwrap();
     }
-    let text = metrics.text();
+    let text = metrics.to_openmetrics();
     assert_eq!(
         text.matches("herald_rpc_client_calls_total 2").count(),
         1,
@@ -461,13 +474,16 @@ async fn pools_of_one_agent_count_together() {
 }
 
 #[tokio::test]
-async fn servers_of_the_past_are_forgotten() {
-    let (server, watched) = (TestServer::start().await, Watched::new(small()));
-    watched.call(server.address, "Test.Echo").await.unwrap();
+async fn unused_servers_are_forgotten() {
+    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    client.call(server.address, "Test.Echo").await.unwrap();
     for _ in 0..10 {
-        watched.call(nobody().await, "Test.Echo").await.unwrap_err();
+        client
+            .call(unused_address().await, "Test.Echo")
+            .await
+            .unwrap_err();
     }
-    let mut known: Vec<_> = watched.pool.inner.lock().keys().copied().collect();
+    let mut known: Vec<_> = client.pool.inner.lock().keys().copied().collect();
     known.retain(|it| *it != server.address);
     assert_eq!(known.len(), 1, "the last one only: {known:?}");
 }

@@ -23,12 +23,12 @@ use herald_base::task::Tasks;
 use super::{CallError, Pool};
 
 /// Total time for which a call waits for a leader.
-const HOLD: Duration = Duration::from_secs(7);
+const LEADER_WAIT: Duration = Duration::from_secs(7);
 /// Maximum delay between retries: a sixteenth of the wait for a leader.
-const PAUSE_MAX: Duration = Duration::from_micros(437_500);
+const MAX_RETRY_DELAY: Duration = Duration::from_micros(437_500);
 /// A call is retried only if this much time is left, since a timeout would be less informative than
 /// the previous error.
-const LAST_ATTEMPT: Duration = Duration::from_millis(500);
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(500);
 /// The error message of a server that knows no leader.
 const NO_LEADER: &str = "No cluster leader";
 /// Minimum interval between returns to the preferred order. Jitter adds up to half as much again.
@@ -36,14 +36,14 @@ const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
 /// Timeout for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for pinging all servers at once, when this agent may be partitioned.
-const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(2);
+const PARTITION_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The order in which servers are called. The first is used until a call to it fails.
 #[derive(Debug, Default)]
 pub struct Rotation {
     servers: Mutex<Order>,
     /// Set when a server becomes unresponsive, until one answers [`Caller::ensure_reachable`].
-    may_be_cut_off: AtomicBool,
+    maybe_partitioned: AtomicBool,
 }
 
 /// The servers in their current and their preferred order.
@@ -53,7 +53,7 @@ struct Order {
     /// The order in the absence of failures. It is random, to spread agents over the servers, and
     /// stable, so that an agent needs only one mux.
     preferred: Vec<SocketAddr>,
-    has_moved: bool,
+    first_changed: bool,
 }
 
 impl Rotation {
@@ -67,15 +67,15 @@ impl Rotation {
         preferred.retain(|server| servers.contains(server));
         for server in servers {
             if !preferred.contains(server) {
-                let place = rand::rng().random_range(0..=preferred.len());
-                current.insert(place, *server);
-                preferred.insert(place, *server);
+                let position = rand::rng().random_range(0..=preferred.len());
+                current.insert(position, *server);
+                preferred.insert(position, *server);
             }
         }
     }
 
     /// Moves `servers` behind all the others.
-    pub fn put_last(&self, servers: &[SocketAddr]) {
+    pub fn move_to_back(&self, servers: &[SocketAddr]) {
         let order = &mut *self.lock();
         for list in [&mut order.current, &mut order.preferred] {
             list.sort_by_key(|server| servers.contains(server));
@@ -114,26 +114,26 @@ impl Rotation {
     }
 
     /// Records a failed call: moves `server` to the back if it is still first.
-    pub fn failed(&self, server: SocketAddr) {
+    pub fn mark_failed(&self, server: SocketAddr) {
         let order = &mut *self.lock();
         if order.current.first() == Some(&server) {
             order.current.rotate_left(1);
-            order.has_moved |= order.current.len() > 1;
+            order.first_changed |= order.current.len() > 1;
         }
     }
 
     /// Returns whether a failure or a restore has changed the first server, and clears that flag.
-    pub fn take_moved(&self) -> bool {
-        std::mem::take(&mut self.lock().has_moved)
+    pub fn take_first_changed(&self) -> bool {
+        std::mem::take(&mut self.lock().first_changed)
     }
 
     /// Restores the preferred order. Returns whether the first server changed.
     pub fn restore(&self) -> bool {
         let order = &mut *self.lock();
-        let has_moved = order.current.first() != order.preferred.first();
+        let first_changed = order.current.first() != order.preferred.first();
         order.current.clone_from(&order.preferred);
-        order.has_moved |= has_moved;
-        has_moved
+        order.first_changed |= first_changed;
+        first_changed
     }
 
     /// Locks the order, ignoring poisoning.
@@ -155,21 +155,21 @@ pub enum CallerError {
 
 /// Which errors move a server to the back of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blame {
+pub enum RotatePolicy {
     /// Every error.
-    Any,
+    AnyError,
     /// Every error except a rejection, which another server would repeat.
-    NoRefusal,
+    ExceptRejections,
     /// Only connection errors, for calls that the server merely relays.
-    Connection,
+    ConnectionErrors,
 }
 
-impl Blame {
-    fn covers(self, error: &CallError) -> bool {
+impl RotatePolicy {
+    fn rotates_on(self, error: &CallError) -> bool {
         match error {
             CallError::Connect { .. } | CallError::Broken(_) => true,
-            CallError::Remote(text) if !text.contains(NO_LEADER) => self == Self::Any,
-            CallError::Remote(_) | CallError::Deadline(_) => self != Self::Connection,
+            CallError::Remote(message) if !message.contains(NO_LEADER) => self == Self::AnyError,
+            CallError::Remote(_) | CallError::Deadline(_) => self != Self::ConnectionErrors,
         }
     }
 }
@@ -180,18 +180,18 @@ impl Blame {
 pub struct Caller {
     pool: Pool,
     rotation: Arc<Rotation>,
-    blame: Blame,
+    policy: RotatePolicy,
     /// See [`Caller::blocking`].
     is_blocking: bool,
 }
 
 impl Caller {
     /// Creates a caller that uses `pool`.
-    pub fn new(pool: Pool, rotation: Arc<Rotation>, blame: Blame) -> Self {
+    pub fn new(pool: Pool, rotation: Arc<Rotation>, policy: RotatePolicy) -> Self {
         Self {
             pool,
             rotation,
-            blame,
+            policy,
             is_blocking: false,
         }
     }
@@ -209,12 +209,12 @@ impl Caller {
 
     /// Spawns a task that restores the preferred order every two to three minutes, and rotates past
     /// servers that do not answer a ping.
-    pub fn keep_spread(&self, tasks: &Tasks) {
+    pub fn spawn_rebalancer(&self, tasks: &Tasks) {
         let caller = self.clone();
         tasks.spawn(async move {
             loop {
-                let stagger = RESTORE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
-                tokio::time::sleep(RESTORE_INTERVAL + stagger).await;
+                let jitter = RESTORE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
+                tokio::time::sleep(RESTORE_INTERVAL + jitter).await;
                 if !caller.rotation.restore() {
                     continue;
                 }
@@ -238,7 +238,7 @@ impl Caller {
         body: &[u8],
         deadline: Instant,
     ) -> Result<Vec<u8>, CallerError> {
-        self.call_anew(method, || Cow::Borrowed(body), deadline)
+        self.call_with(method, || Cow::Borrowed(body), deadline)
             .await
     }
 
@@ -247,15 +247,15 @@ impl Caller {
     ///
     /// # Errors
     /// As [`Caller::call`].
-    pub async fn call_anew<'a>(
+    pub async fn call_with<'a>(
         &self,
         method: &str,
         body: impl Fn() -> Cow<'a, [u8]> + Send + Sync,
         deadline: Instant,
     ) -> Result<Vec<u8>, CallerError> {
-        let begin = clock::now();
-        let last = deadline.checked_sub(LAST_ATTEMPT).unwrap_or(begin);
-        let mut held_since = (!self.is_blocking).then_some(begin);
+        let started = clock::now();
+        let last_attempt = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
+        let mut waiting_since = (!self.is_blocking).then_some(started);
         // Other calls also advance the rotation, so counting attempts could skip the only live
         // server.
         let mut unreachable = Vec::new();
@@ -263,7 +263,7 @@ impl Caller {
         loop {
             let (body, sent) = (body(), clock::now());
             // Boxed to keep the future of non-blocking calls small.
-            let silent = async { Box::pin(self.pool.until_silent(server)).await };
+            let silent = async { Box::pin(self.pool.wait_until_unresponsive(server)).await };
             let error = tokio::select! {
                 biased;
                 result = self.pool.call(server, method, &body, deadline) => match result {
@@ -271,30 +271,33 @@ impl Caller {
                     Err(error) => error,
                 },
                 () = silent, if self.is_blocking => {
-                    self.rotation.may_be_cut_off.store(true, Ordering::Relaxed);
-                    let text = "the server answers no ping";
-                    CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, text))
+                    self.rotation.maybe_partitioned.store(true, Ordering::Relaxed);
+                    let message = "the server answers no ping";
+                    CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, message))
                 }
             };
-            if self.blame.covers(&error) {
-                self.rotation.failed(server);
+            if self.policy.rotates_on(&error) {
+                self.rotation.mark_failed(server);
             }
             let now = clock::now();
             match &error {
                 // A server that relays the call has already waited for a leader.
-                CallError::Remote(_) if self.blame == Blame::Connection => return Err(error.into()),
-                CallError::Remote(text) if text.contains(NO_LEADER) => {
+                CallError::Remote(_) if self.policy == RotatePolicy::ConnectionErrors => {
+                    return Err(error.into());
+                }
+                CallError::Remote(message) if message.contains(NO_LEADER) => {
                     // No server holds a call this long without a leader, so it had one meanwhile.
                     // Restart the wait.
-                    held_since.take_if(|_| self.is_blocking && now > sent + 2 * HOLD);
-                    let hold = last.min(*held_since.get_or_insert(now) + HOLD);
+                    waiting_since.take_if(|_| self.is_blocking && now > sent + 2 * LEADER_WAIT);
+                    let wait_deadline =
+                        last_attempt.min(*waiting_since.get_or_insert(now) + LEADER_WAIT);
                     // A dead leader refuses the connection in every round, which must not end the
                     // wait.
                     unreachable.clear();
-                    let Some(pause) = pause(now, hold, rand::rng().random()) else {
+                    let Some(delay) = retry_delay(now, wait_deadline, rand::rng().random()) else {
                         return Err(error.into());
                     };
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                 }
                 CallError::Connect { .. } if now < deadline => unreachable.push(server),
                 _ => return Err(error.into()),
@@ -310,11 +313,11 @@ impl Caller {
     /// # Errors
     /// No server responded within 2 s. Nothing was changed.
     pub async fn ensure_reachable(&self) -> Result<(), CallerError> {
-        let may_be_cut_off = &self.rotation.may_be_cut_off;
-        if !may_be_cut_off.load(Ordering::Relaxed) {
+        let maybe_partitioned = &self.rotation.maybe_partitioned;
+        if !maybe_partitioned.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (deadline, mut pings) = (clock::now() + CUT_OFF_TIMEOUT, Vec::new());
+        let (deadline, mut pings) = (clock::now() + PARTITION_PING_TIMEOUT, Vec::new());
         for server in self.rotation.all() {
             pings.push(Box::pin(self.pool.call(
                 server,
@@ -327,7 +330,7 @@ impl Caller {
             return Err(CallerError::NoServers);
         }
         select_ok(pings).await?;
-        may_be_cut_off.store(false, Ordering::Relaxed);
+        maybe_partitioned.store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -337,8 +340,8 @@ impl Caller {
     }
 
     /// Evicts a failed server, so that calls waiting for it fail immediately.
-    pub fn give_up(&self, server: SocketAddr) {
-        self.pool.give_up(server);
+    pub fn evict(&self, server: SocketAddr) {
+        self.pool.evict(server);
     }
 
     /// Pings the first server and returns whether it responded. If it did not, rotates to the next.
@@ -352,7 +355,7 @@ impl Caller {
             .call(server, "Status.Ping", &[0x80], deadline)
             .await;
         if pong.is_err() {
-            self.rotation.failed(server);
+            self.rotation.mark_failed(server);
         }
         pong.is_ok()
     }
@@ -360,9 +363,9 @@ impl Caller {
 
 /// Returns the delay before the next retry, as a fraction (0 to 1) of the maximum, or `None` if it
 /// would outlast the wait for a leader.
-fn pause(now: Instant, hold: Instant, share: f64) -> Option<Duration> {
-    let pause = PAUSE_MAX.mul_f64(share);
-    (now + pause < hold).then_some(pause)
+fn retry_delay(now: Instant, wait_deadline: Instant, fraction: f64) -> Option<Duration> {
+    let delay = MAX_RETRY_DELAY.mul_f64(fraction);
+    (now + delay < wait_deadline).then_some(delay)
 }
 
 #[cfg(test)]

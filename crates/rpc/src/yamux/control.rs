@@ -6,20 +6,20 @@ use super::frame::{Flags, Header, Kind};
 #[derive(Debug)]
 pub(super) enum Control {
     /// A ping, with its token.
-    Ask(u32),
+    Ping(u32),
     /// The response to a ping, echoing its token.
-    Answer(u32),
+    Pong(u32),
     /// A reset for a stream that was not accepted.
-    Refuse(u32),
+    Reject(u32),
 }
 
 impl Control {
     /// Appends the frame to `out`.
     pub(super) fn write(self, out: &mut Vec<u8>) {
         let (kind, flags, stream, length) = match self {
-            Self::Ask(token) => (Kind::Ping, Flags::SYN, 0, token),
-            Self::Answer(token) => (Kind::Ping, Flags::ACK, 0, token),
-            Self::Refuse(stream) => (Kind::WindowUpdate, Flags::RST, stream, 0),
+            Self::Ping(token) => (Kind::Ping, Flags::SYN, 0, token),
+            Self::Pong(token) => (Kind::Ping, Flags::ACK, 0, token),
+            Self::Reject(stream) => (Kind::WindowUpdate, Flags::RST, stream, 0),
         };
         Header::new(kind, flags, stream, length).write(out);
     }

@@ -15,17 +15,17 @@ use std::time::Duration;
 use tokio::io::ReadBuf;
 
 use super::frame::{Flags, Header, Kind, Violation};
-use super::receive::Receiver;
+use super::receive::FrameParser;
 use super::shared::Shared;
-use super::state::{Output, State};
-use super::timers::{Due, Timers};
-use super::{MuxEnd, Settings, Stream};
-use crate::Octets;
+use super::state::{MuxState, Output};
+use super::timers::{TimerEvent, Timers};
+use super::{CloseReason, Settings, Stream};
+use crate::IoStream;
 
 /// Size of the read buffer. It is on the stack, so that waiting muxes hold no memory.
-const READ_OCTETS: usize = 16_384;
+const READ_BUFFER_BYTES: usize = 16_384;
 /// Maximum rounds of reading and writing before yielding to other tasks.
-const ROUNDS_MAX: usize = 32;
+const MAX_ROUNDS: usize = 32;
 /// The go-away code for a protocol error.
 const GO_AWAY_PROTOCOL: u32 = 1;
 
@@ -33,68 +33,68 @@ const GO_AWAY_PROTOCOL: u32 = 1;
 pub(super) struct Driver<C> {
     connection: C,
     shared: Arc<Shared>,
-    receiver: Receiver,
+    receiver: FrameParser,
     /// Frames being written, and how many of their bytes have been.
     out: Vec<u8>,
     written: usize,
     /// The connection may still be buffering bytes.
     unflushed: bool,
     /// Reading is paused because too many control frames are queued.
-    crowded: bool,
+    read_paused: bool,
     timers: Timers,
-    answer_timeout: Duration,
+    peer_timeout: Duration,
     /// Streams that the peer opened during the last read.
     opened: Vec<u32>,
 }
 
-impl<C: Octets> Driver<C> {
+impl<C: IoStream> Driver<C> {
     /// Creates a driver for `connection` and the streams in `shared`.
     pub(super) fn new(connection: C, settings: Settings, shared: Arc<Shared>) -> Self {
         Self {
             connection,
             shared,
-            receiver: Receiver::new(),
+            receiver: FrameParser::new(),
             out: Vec::new(),
             written: 0,
             unflushed: false,
-            crowded: false,
-            answer_timeout: settings.answer_timeout,
+            read_paused: false,
+            peer_timeout: settings.peer_timeout,
             timers: Timers::new(settings),
             opened: Vec::new(),
         }
     }
 
     /// Runs the mux until it closes, passing streams that the peer opens to `accept`.
-    pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> MuxEnd {
+    pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> CloseReason {
         let end = poll_fn(|cx| self.poll(cx, &mut accept)).await;
-        self.shared.with(State::end);
+        self.shared.with(MuxState::close);
         match end {
             StopReason::Done => {
                 // With TLS, this sends `close_notify` to show that nothing was truncated.
                 let shutdown = poll_fn(|cx| Pin::new(&mut self.connection).poll_shutdown(cx));
                 // The mux is closed whether or not the shutdown reaches the peer.
-                let _ = tokio::time::timeout(self.answer_timeout, shutdown).await;
-                MuxEnd::Closed
+                let _ = tokio::time::timeout(self.peer_timeout, shutdown).await;
+                CloseReason::Closed
             }
-            StopReason::By(MuxEnd::Protocol(reason)) => {
+            StopReason::Closed(CloseReason::Protocol(reason)) => {
                 poll_fn(|cx| {
-                    self.say_go_away(cx);
+                    self.send_go_away(cx);
                     Poll::Ready(())
                 })
                 .await;
-                MuxEnd::Protocol(reason)
+                CloseReason::Protocol(reason)
             }
-            StopReason::By(end) => end,
+            StopReason::Closed(end) => end,
         }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, accept: &mut impl FnMut(Stream)) -> Poll<StopReason> {
-        for _ in 0..ROUNDS_MAX {
-            let moved = match self.poll_round(cx, accept) {
-                Ok(moved) => moved,
+        for _ in 0..MAX_ROUNDS {
+            let progressed = match self.poll_round(cx, accept) {
+                Ok(progressed) => progressed,
                 Err(end) => return Poll::Ready(end),
             };
-            if !moved {
+            if !progressed {
                 return self.poll_timers(cx);
             }
         }
@@ -117,13 +117,13 @@ impl<C: Octets> Driver<C> {
     fn poll_timers(&mut self, cx: &mut Context<'_>) -> Poll<StopReason> {
         let shared = &self.shared;
         loop {
-            let owes_answer = || shared.with(|state| state.owes_answer());
-            match self.timers.poll(cx, owes_answer) {
+            let awaiting_pong = || shared.with(|state| state.is_awaiting_pong());
+            match self.timers.poll(cx, awaiting_pong) {
                 Poll::Pending => return Poll::Pending,
                 // Queuing the ping wakes this task if it had nothing to write.
-                Poll::Ready(Due::Ask) => shared.with(State::ask),
-                Poll::Ready(Due::Silent) => {
-                    return Poll::Ready(MuxEnd::Silent(self.answer_timeout).into());
+                Poll::Ready(TimerEvent::Ping) => shared.with(MuxState::ping),
+                Poll::Ready(TimerEvent::Timeout) => {
+                    return Poll::Ready(CloseReason::Silent(self.peer_timeout).into());
                 }
             }
         }
@@ -134,11 +134,11 @@ impl<C: Octets> Driver<C> {
         if self.out.is_empty() {
             let out = &mut self.out;
             let output = self.shared.with(|state| {
-                let output = state.fill(out, cx.waker());
-                self.crowded = state.is_crowded();
+                let output = state.write_frames(out, cx.waker());
+                self.read_paused = state.should_pause_reading();
                 output
             });
-            if output == Output::Nothing || output == Output::Done {
+            if output == Output::Idle || output == Output::Done {
                 // Free the buffer while idle.
                 self.out = Vec::new();
             }
@@ -146,24 +146,24 @@ impl<C: Octets> Driver<C> {
                 return Err(StopReason::Done);
             }
         }
-        let mut moved = self.poll_write_out(cx)?;
+        let mut progressed = self.poll_write_buffered(cx)?;
         if self.out.is_empty() && self.unflushed {
             match Pin::new(&mut self.connection).poll_flush(cx) {
                 Poll::Ready(flushed) => {
-                    flushed.map_err(MuxEnd::Io)?;
+                    flushed.map_err(CloseReason::Io)?;
                     self.unflushed = false;
-                    self.timers.moved();
-                    moved = true;
+                    self.timers.on_write_progress();
+                    progressed = true;
                 }
-                Poll::Pending => self.timers.stalled(),
+                Poll::Pending => self.timers.on_write_blocked(),
             }
         }
-        Ok(moved)
+        Ok(progressed)
     }
 
     /// Writes buffered frames until done or blocked. Returns whether any bytes were written.
-    fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Result<bool, MuxEnd> {
-        let mut moved = false;
+    fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        let mut progressed = false;
         while let Some(rest) = self.out.get(self.written..)
             && !rest.is_empty()
         {
@@ -171,22 +171,22 @@ impl<C: Octets> Driver<C> {
                 Poll::Ready(Ok(0)) => {
                     return Err(io::Error::from(io::ErrorKind::WriteZero).into());
                 }
-                Poll::Ready(Ok(octets)) => {
-                    self.written = self.written.saturating_add(octets);
+                Poll::Ready(Ok(bytes)) => {
+                    self.written = self.written.saturating_add(bytes);
                     self.unflushed = true;
-                    self.timers.moved();
-                    moved = true;
+                    self.timers.on_write_progress();
+                    progressed = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error.into()),
                 Poll::Pending => {
-                    self.timers.stalled();
-                    return Ok(moved);
+                    self.timers.on_write_blocked();
+                    return Ok(progressed);
                 }
             }
         }
         self.out.clear();
         self.written = 0;
-        Ok(moved)
+        Ok(progressed)
     }
 
     /// Reads once. Returns whether any bytes arrived.
@@ -194,41 +194,41 @@ impl<C: Octets> Driver<C> {
         &mut self,
         cx: &mut Context<'_>,
         accept: &mut impl FnMut(Stream),
-    ) -> Result<bool, MuxEnd> {
-        if self.crowded {
+    ) -> Result<bool, CloseReason> {
+        if self.read_paused {
             // Writing must progress first, and will wake this task.
             return Ok(false);
         }
-        let mut space = [const { MaybeUninit::uninit() }; READ_OCTETS];
-        let mut octets = ReadBuf::uninit(&mut space);
-        match Pin::new(&mut self.connection).poll_read(cx, &mut octets) {
+        let mut space = [const { MaybeUninit::uninit() }; READ_BUFFER_BYTES];
+        let mut bytes = ReadBuf::uninit(&mut space);
+        match Pin::new(&mut self.connection).poll_read(cx, &mut bytes) {
             Poll::Pending => return Ok(false),
             Poll::Ready(read) => read?,
         }
-        if octets.filled().is_empty() {
-            return Err(MuxEnd::Closed);
+        if bytes.filled().is_empty() {
+            return Err(CloseReason::Closed);
         }
-        self.timers.heard();
+        self.timers.on_data();
         let fed = self.shared.with(|state| {
-            state.driver_awake();
-            state.hear();
-            let fed = self.receiver.feed(octets.filled(), state, &mut self.opened);
-            self.crowded = state.is_crowded();
+            state.clear_driver_waker();
+            state.on_data();
+            let fed = self.receiver.feed(bytes.filled(), state, &mut self.opened);
+            self.read_paused = state.should_pause_reading();
             fed
         });
         // Call `accept` outside the lock, since it may use or drop the stream.
-        for number in std::mem::take(&mut self.opened) {
-            accept(Stream::new(Arc::clone(&self.shared), number));
+        for id in std::mem::take(&mut self.opened) {
+            accept(Stream::new(Arc::clone(&self.shared), id));
         }
-        fed.map_err(|Violation(reason)| MuxEnd::Protocol(reason))?;
+        fed.map_err(|Violation(reason)| CloseReason::Protocol(reason))?;
         Ok(true)
     }
 
     /// Sends a go-away for a protocol error, if that is possible without blocking.
-    fn say_go_away(&mut self, cx: &mut Context<'_>) {
+    fn send_go_away(&mut self, cx: &mut Context<'_>) {
         Header::new(Kind::GoAway, Flags::NONE, 0, GO_AWAY_PROTOCOL).write(&mut self.out);
         // Best effort: the connection is closed either way.
-        if self.poll_write_out(cx).is_ok() {
+        if self.poll_write_buffered(cx).is_ok() {
             let _ = Pin::new(&mut self.connection).poll_flush(cx);
         }
     }
@@ -244,7 +244,7 @@ impl<C> Driver<C> {
 
 impl<C> Drop for Driver<C> {
     fn drop(&mut self) {
-        self.shared.with(State::end);
+        self.shared.with(MuxState::close);
     }
 }
 
@@ -254,5 +254,5 @@ enum StopReason {
     /// All openers and streams have been dropped.
     Done,
     #[from]
-    By(MuxEnd),
+    Closed(CloseReason),
 }

@@ -3,7 +3,7 @@
 //! `state` interprets the fields.
 
 /// Size of a header, in bytes.
-pub(super) const HEADER_OCTETS: usize = 12;
+pub(super) const HEADER_BYTES: usize = 12;
 
 /// The only version of the protocol.
 const VERSION: u8 = 0;
@@ -73,8 +73,8 @@ impl Header {
     ///
     /// # Errors
     /// The version or the type is unknown.
-    pub(super) fn read(octets: [u8; HEADER_OCTETS]) -> Result<Self, Violation> {
-        let [version, kind, f0, f1, s0, s1, s2, s3, l0, l1, l2, l3] = octets;
+    pub(super) fn read(bytes: [u8; HEADER_BYTES]) -> Result<Self, Violation> {
+        let [version, kind, f0, f1, s0, s1, s2, s3, l0, l1, l2, l3] = bytes;
         if version != VERSION {
             return Err(Violation("unknown version"));
         }
@@ -103,17 +103,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_is_written_alike(octets in any::<[u8; HEADER_OCTETS]>(), kind in 0_u8..4) {
-            let mut octets = octets;
-            (octets[0], octets[1]) = (0, kind);
+        fn header_round_trips(bytes in any::<[u8; HEADER_BYTES]>(), kind in 0_u8..4) {
+            let mut bytes = bytes;
+            (bytes[0], bytes[1]) = (0, kind);
             let mut written = Vec::new();
-            Header::read(octets).unwrap().write(&mut written);
-            prop_assert_eq!(written, octets);
+            Header::read(bytes).unwrap().write(&mut written);
+            prop_assert_eq!(written, bytes);
         }
     }
 
     #[test]
-    fn the_frame_that_opens_a_stream_is_read() {
+    fn syn_frame_is_decoded() {
         let header = Header::read([0, 1, 0, 1, 0, 0, 0, 3, 0, 0, 0, 0]).unwrap();
         assert_eq!(
             (header.kind, header.stream, header.length),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_and_types_are_violations() {
+    fn unknown_versions_and_types_are_violations() {
         assert!(Header::read([1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
         assert!(Header::read([0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
     }

@@ -11,20 +11,20 @@
 //! **Invariant**: every stream that the peer opens is acknowledged or reset immediately, because
 //! agents limit their unacknowledged streams.
 
+mod buffer;
 mod control;
 mod driver;
-mod entry;
 mod frame;
-mod octets;
 mod opener;
 mod receive;
 mod shared;
 mod state;
 mod stream;
+mod stream_state;
 #[cfg(test)]
 mod tests;
 mod timers;
-mod wakes;
+mod wake_list;
 
 use std::io;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use prometheus_client::metrics::counter::Counter;
 
 use self::driver::Driver;
 use self::shared::Shared;
-use self::state::{Side, State};
-use crate::Octets;
+use self::state::{MuxState, Side};
+use crate::IoStream;
 
 pub use self::opener::Opener;
 pub use self::stream::Stream;
@@ -48,11 +48,11 @@ pub const WINDOW: u32 = 262_144;
 pub struct Settings {
     /// Maximum streams that the peer may have open. Further ones are reset.
     #[default(4_096)]
-    pub streams_max: usize,
+    pub max_streams: usize,
     /// Maximum unread bytes across all streams. The stream that exceeds it is reset. Default 64
     /// MiB, the windows of 256 streams.
     #[default(64 << 20)]
-    pub unread_octets_max: usize,
+    pub max_unread_bytes: usize,
     /// Counts the streams that were reset for exceeding that limit.
     pub overflows: Counter,
     /// Idle time after which the peer is pinged. Default 30 s.
@@ -61,20 +61,20 @@ pub struct Settings {
     /// How long to wait for any data after a ping, or for a blocked write to progress, before
     /// closing the mux. Default 10 s.
     #[default(Duration::from_secs(10))]
-    pub answer_timeout: Duration,
+    pub peer_timeout: Duration,
 }
 
 impl Settings {
     /// Applies these limits to `state`.
-    fn bound(&self, state: State) -> State {
-        state.with_unread_max(self.unread_octets_max, self.overflows.clone())
+    fn apply_to(&self, state: MuxState) -> MuxState {
+        state.with_max_unread(self.max_unread_bytes, self.overflows.clone())
     }
 }
 
 /// Why a mux closed.
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum MuxEnd {
+pub enum CloseReason {
     /// The peer closed the connection, which is how agents end a session.
     #[error("closed by the peer")]
     Closed,
@@ -93,12 +93,12 @@ pub enum MuxEnd {
 /// Runs the accepting side of a mux until it closes, passing each stream that the peer opens to
 /// `accept`, which must not block. Dropping the future closes the mux and its streams.
 pub async fn serve(
-    connection: impl Octets,
+    connection: impl IoStream,
     settings: Settings,
     accept: impl FnMut(Stream) + Send,
-) -> MuxEnd {
-    let streams_max = settings.streams_max;
-    let state = State::new(Side::Accepting { streams_max });
-    let shared = Arc::new(Shared::new(settings.bound(state)));
+) -> CloseReason {
+    let max_streams = settings.max_streams;
+    let state = MuxState::new(Side::Accepting { max_streams });
+    let shared = Arc::new(Shared::new(settings.apply_to(state)));
     Driver::new(connection, settings, shared).run(accept).await
 }

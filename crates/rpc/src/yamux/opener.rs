@@ -7,15 +7,15 @@ use herald_base::task::Tasks;
 
 use super::driver::Driver;
 use super::shared::Shared;
-use super::state::{Side, State};
+use super::state::{MuxState, Side};
 use super::{Settings, Stream};
-use crate::Octets;
+use crate::IoStream;
 
 /// Opens streams on a mux. Clones share the mux, which closes once all of them and all its streams
 /// are dropped.
 #[derive(Clone, Debug)]
 pub struct Opener {
-    held: Arc<OpenerState>,
+    inner: Arc<OpenerState>,
 }
 
 /// Shared by the clones of an opener. Notifies the mux when the last one is dropped.
@@ -26,15 +26,15 @@ struct OpenerState {
 
 impl Opener {
     /// Starts the opening side of a mux. Streams that the peer opens are reset.
-    pub fn start(connection: impl Octets + 'static, settings: Settings, tasks: &Tasks) -> Self {
-        let shared = Arc::new(Shared::new(settings.bound(State::new(Side::Opening))));
+    pub fn start(connection: impl IoStream + 'static, settings: Settings, tasks: &Tasks) -> Self {
+        let shared = Arc::new(Shared::new(settings.apply_to(MuxState::new(Side::Opening))));
         let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
         tasks.spawn(async move {
             let end = driver.run(drop).await;
             tracing::debug!(%end, "session with a server ended");
         });
         Self {
-            held: Arc::new(OpenerState { shared }),
+            inner: Arc::new(OpenerState { shared }),
         }
     }
 
@@ -44,20 +44,20 @@ impl Opener {
     /// The mux has closed, the peer accepts no more streams, or stream IDs are exhausted. A new mux
     /// is needed.
     pub fn open(&self) -> io::Result<Stream> {
-        let shared = &self.held.shared;
-        let number = shared.with(State::open)?;
-        Ok(Stream::new(Arc::clone(shared), number))
+        let shared = &self.inner.shared;
+        let id = shared.with(MuxState::open)?;
+        Ok(Stream::new(Arc::clone(shared), id))
     }
 
     /// Returns whether no more streams can be opened. Open streams may still work, unless the mux
     /// has closed.
     pub fn is_closed(&self) -> bool {
-        self.held.shared.with(|state| state.is_closed())
+        self.inner.shared.with(|state| state.is_closed())
     }
 }
 
 impl Drop for OpenerState {
     fn drop(&mut self) {
-        self.shared.with(State::release_openers);
+        self.shared.with(MuxState::release_openers);
     }
 }

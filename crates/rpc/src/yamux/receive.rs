@@ -3,8 +3,8 @@
 //! **Invariant**: only a partial header is buffered here. Payload goes straight to its stream, so
 //! an announced length costs nothing until the bytes arrive.
 
-use super::frame::{HEADER_OCTETS, Header, Violation};
-use super::state::{Body, State};
+use super::frame::{HEADER_BYTES, Header, Violation};
+use super::state::{Body, MuxState};
 
 /// The parser's position within a frame.
 #[derive(Debug)]
@@ -16,16 +16,16 @@ enum Position {
 
 /// An incremental frame parser.
 #[derive(Debug)]
-pub(super) struct Receiver {
-    header: [u8; HEADER_OCTETS],
+pub(super) struct FrameParser {
+    header: [u8; HEADER_BYTES],
     position: Position,
 }
 
-impl Receiver {
+impl FrameParser {
     /// Creates a parser at the start of a frame.
     pub(super) fn new() -> Self {
         Self {
-            header: [0; HEADER_OCTETS],
+            header: [0; HEADER_BYTES],
             position: Position::Header(0),
         }
     }
@@ -37,14 +37,14 @@ impl Receiver {
     /// The peer violated the protocol.
     pub(super) fn feed(
         &mut self,
-        mut octets: &[u8],
-        state: &mut State,
+        mut bytes: &[u8],
+        state: &mut MuxState,
         opened: &mut Vec<u32>,
     ) -> Result<(), Violation> {
-        while !octets.is_empty() {
-            octets = match self.position {
-                Position::Header(filled) => self.feed_header(filled, octets, state, opened)?,
-                Position::Body(body) => self.feed_body(body, octets, state),
+        while !bytes.is_empty() {
+            bytes = match self.position {
+                Position::Header(filled) => self.feed_header(filled, bytes, state, opened)?,
+                Position::Body(body) => self.feed_body(body, bytes, state),
             };
         }
         Ok(())
@@ -53,15 +53,15 @@ impl Receiver {
     fn feed_header<'a>(
         &mut self,
         filled: usize,
-        octets: &'a [u8],
-        state: &mut State,
+        bytes: &'a [u8],
+        state: &mut MuxState,
         opened: &mut Vec<u32>,
     ) -> Result<&'a [u8], Violation> {
         let gap = self.header.get_mut(filled..).unwrap_or_default();
-        let taken = gap.len().min(octets.len());
-        let (octets, rest) = octets.split_at(taken);
-        gap[..taken].copy_from_slice(octets);
-        if filled + taken < HEADER_OCTETS {
+        let taken = gap.len().min(bytes.len());
+        let (bytes, rest) = bytes.split_at(taken);
+        gap[..taken].copy_from_slice(bytes);
+        if filled + taken < HEADER_BYTES {
             self.position = Position::Header(filled + taken);
             return Ok(rest);
         }
@@ -70,22 +70,22 @@ impl Receiver {
         Ok(rest)
     }
 
-    fn feed_body<'a>(&mut self, body: Body, octets: &'a [u8], state: &mut State) -> &'a [u8] {
-        let left = usize::try_from(body.left).unwrap_or(usize::MAX);
-        let (octets, rest) = octets.split_at(left.min(octets.len()));
+    fn feed_body<'a>(&mut self, body: Body, bytes: &'a [u8], state: &mut MuxState) -> &'a [u8] {
+        let remaining = usize::try_from(body.remaining).unwrap_or(usize::MAX);
+        let (bytes, rest) = bytes.split_at(remaining.min(bytes.len()));
         if let Some(stream) = body.stream {
-            state.deliver(stream, octets);
+            state.deliver(stream, bytes);
         }
-        let taken = u32::try_from(octets.len()).unwrap_or(body.left);
-        let left = body.left.saturating_sub(taken);
-        self.position = if left == 0 {
+        let taken = u32::try_from(bytes.len()).unwrap_or(body.remaining);
+        let remaining = body.remaining.saturating_sub(taken);
+        self.position = if remaining == 0 {
             // FIN takes effect only after the frame's whole payload.
-            if let (Some(stream), true) = (body.stream, body.last) {
-                state.finish_by_peer(stream);
+            if let (Some(stream), true) = (body.stream, body.fin) {
+                state.handle_fin(stream);
             }
             Position::Header(0)
         } else {
-            Position::Body(Body { left, ..body })
+            Position::Body(Body { remaining, ..body })
         };
         rest
     }

@@ -4,26 +4,26 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use super::state::State;
+use super::state::MuxState;
 
 /// The state of a mux, behind a lock that is only held briefly.
 #[derive(derive_more::Debug)]
-pub(super) struct Shared(#[debug(skip)] Mutex<State>);
+pub(super) struct Shared(#[debug(skip)] Mutex<MuxState>);
 
 impl Shared {
     /// Wraps `state`.
-    pub(super) fn new(state: State) -> Self {
+    pub(super) fn new(state: MuxState) -> Self {
         Self(Mutex::new(state))
     }
 
     /// Runs `act` on the locked state, then unlocks it and wakes the affected tasks.
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn with<T>(&self, act: impl FnOnce(&mut MuxState) -> T) -> T {
         let (result, wakes) = {
             let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let result = act(&mut state);
             (result, state.take_wakes())
         };
-        wakes.fire();
+        wakes.wake_all();
         result
     }
 }

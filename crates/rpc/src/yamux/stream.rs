@@ -9,8 +9,8 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::entry::Entry;
 use super::shared::Shared;
+use super::stream_state::StreamState;
 
 /// A yamux stream. Reads return EOF after the peer's FIN. Shutting down sends FIN, and dropping the
 /// stream before that resets it.
@@ -20,28 +20,28 @@ use super::shared::Shared;
 #[derive(Debug)]
 pub struct Stream {
     shared: Arc<Shared>,
-    number: u32,
+    id: u32,
 }
 
 impl Stream {
     /// Creates the only handle to the stream with this ID.
-    pub(super) fn new(shared: Arc<Shared>, number: u32) -> Self {
-        Self { shared, number }
+    pub(super) fn new(shared: Arc<Shared>, id: u32) -> Self {
+        Self { shared, id }
     }
 
     /// Resolves when the stream becomes unusable: it was reset or dropped, or its mux closed. The
     /// peer's FIN alone does not resolve it. Cancel-safe.
     pub fn broken(&self) -> impl Future<Output = ()> + Send + use<> {
-        let token = self.shared.with(|state| state.broken(self.number));
+        let token = self.shared.with(|state| state.broken(self.id));
         token.cancelled_owned()
     }
 
     /// Calls `act` with this stream's state and whether the mux has closed.
     fn with<T>(
         &self,
-        act: impl FnOnce(&mut Entry, bool) -> Poll<io::Result<T>>,
+        act: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        self.shared.with(|state| state.hold(self.number, act))
+        self.shared.with(|state| state.with_stream(self.id, act))
     }
 }
 
@@ -51,7 +51,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.with(|entry, ended| entry.poll_read(cx, buf, ended))
+        self.with(|entry, mux_closed| entry.poll_read(cx, buf, mux_closed))
     }
 }
 
@@ -61,21 +61,21 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.with(|entry, ended| entry.poll_write(cx, buf, ended))
+        self.with(|entry, mux_closed| entry.poll_write(cx, buf, mux_closed))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|entry, ended| entry.poll_flush(cx, ended))
+        self.with(|entry, mux_closed| entry.poll_flush(cx, mux_closed))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|entry, ended| entry.poll_shutdown(cx, ended))
+        self.with(|entry, mux_closed| entry.poll_shutdown(cx, mux_closed))
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        let number = self.number;
-        self.shared.with(|state| state.release(number));
+        let id = self.id;
+        self.shared.with(|state| state.release(id));
     }
 }

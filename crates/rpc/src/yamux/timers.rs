@@ -11,17 +11,17 @@ use herald_base::clock;
 use super::Settings;
 
 /// Minimum ping interval, so that an interval of zero does not spin.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+const MIN_PING_INTERVAL: Duration = Duration::from_millis(1);
 /// Cap on delays, so that adding one to an instant cannot overflow.
-const FAR: Duration = Duration::from_secs(365 * 24 * 3_600);
+const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// A timer that has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Due {
+pub(super) enum TimerEvent {
     /// It is time to ping the peer.
-    Ask,
+    Ping,
     /// A ping or a write timed out.
-    Silent,
+    Timeout,
 }
 
 /// The timers of a mux, multiplexed onto one runtime timer.
@@ -29,42 +29,42 @@ pub(super) enum Due {
 pub(super) struct Timers {
     settings: Settings,
     sleep: Pin<Box<Sleep>>,
-    ask: Instant,
+    next_ping: Instant,
     /// Deadline for the response to a ping.
-    answer: Option<Instant>,
+    pong_deadline: Option<Instant>,
     /// Deadline for a blocked write to make progress.
-    write: Option<Instant>,
+    write_deadline: Option<Instant>,
 }
 
 impl Timers {
     /// Schedules the first ping one interval from now.
     pub(super) fn new(settings: Settings) -> Self {
-        let ask = after(clock::now(), settings.ping_interval);
+        let next_ping = deadline_after(clock::now(), settings.ping_interval);
         Self {
             settings,
-            sleep: Box::pin(tokio::time::sleep_until(ask)),
-            ask,
-            answer: None,
-            write: None,
+            sleep: Box::pin(tokio::time::sleep_until(next_ping)),
+            next_ping,
+            pong_deadline: None,
+            write_deadline: None,
         }
     }
 
     /// Records that a write is blocked.
-    pub(super) fn stalled(&mut self) {
-        if self.write.is_none() {
-            self.write = Some(after(clock::now(), self.settings.answer_timeout));
+    pub(super) fn on_write_blocked(&mut self) {
+        if self.write_deadline.is_none() {
+            self.write_deadline = Some(deadline_after(clock::now(), self.settings.peer_timeout));
         }
     }
 
     /// Records that a write made progress.
-    pub(super) fn moved(&mut self) {
-        self.write = None;
+    pub(super) fn on_write_progress(&mut self) {
+        self.write_deadline = None;
     }
 
     /// Records data from the peer. It answers a ping in flight, or else postpones the next one.
-    pub(super) fn heard(&mut self) {
-        if self.answer.take().is_none() {
-            self.ask = after(clock::now(), self.settings.ping_interval);
+    pub(super) fn on_data(&mut self) {
+        if self.pong_deadline.take().is_none() {
+            self.next_ping = deadline_after(clock::now(), self.settings.ping_interval);
         }
     }
 
@@ -72,9 +72,9 @@ impl Timers {
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        owes_answer: impl Fn() -> bool,
-    ) -> Poll<Due> {
-        let next = self.next();
+        awaiting_pong: impl Fn() -> bool,
+    ) -> Poll<TimerEvent> {
+        let next = self.next_deadline();
         if self.sleep.deadline() != next {
             self.sleep.as_mut().reset(next);
         }
@@ -82,33 +82,37 @@ impl Timers {
             return Poll::Pending;
         }
         let now = clock::now();
-        if self.write.is_some_and(|write| write <= now) {
-            return Poll::Ready(Due::Silent);
+        if self.write_deadline.is_some_and(|deadline| deadline <= now) {
+            return Poll::Ready(TimerEvent::Timeout);
         }
-        if self.answer.is_some_and(|answer| answer <= now) {
-            if owes_answer() {
-                return Poll::Ready(Due::Silent);
+        if self.pong_deadline.is_some_and(|answer| answer <= now) {
+            if awaiting_pong() {
+                return Poll::Ready(TimerEvent::Timeout);
             }
-            self.answer = None;
+            self.pong_deadline = None;
         }
-        if self.ask <= now {
-            self.ask = after(now, self.settings.ping_interval.max(PAUSE_MIN));
-            if self.answer.is_none() || !owes_answer() {
-                self.answer = Some(after(now, self.settings.answer_timeout));
+        if self.next_ping <= now {
+            self.next_ping =
+                deadline_after(now, self.settings.ping_interval.max(MIN_PING_INTERVAL));
+            if self.pong_deadline.is_none() || !awaiting_pong() {
+                self.pong_deadline = Some(deadline_after(now, self.settings.peer_timeout));
             }
-            return Poll::Ready(Due::Ask);
+            return Poll::Ready(TimerEvent::Ping);
         }
         // Only the deadline of an answered ping expired. Poll again to re-arm the timer.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    fn next(&self) -> Instant {
-        let others = [self.answer, self.write];
-        others.into_iter().flatten().fold(self.ask, Instant::min)
+    fn next_deadline(&self) -> Instant {
+        let others = [self.pong_deadline, self.write_deadline];
+        others
+            .into_iter()
+            .flatten()
+            .fold(self.next_ping, Instant::min)
     }
 }
 
-fn after(now: Instant, pause: Duration) -> Instant {
-    now + pause.min(FAR)
+fn deadline_after(now: Instant, delay: Duration) -> Instant {
+    now + delay.min(MAX_DELAY)
 }

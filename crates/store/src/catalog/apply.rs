@@ -2,21 +2,21 @@
 
 use herald_types::{Check, Index, NodeId, NodeName, Service};
 
-use super::edit::{Broken, Changes, Edit};
-use super::operation::{Deregistration, Operation, Refusal, Registration};
+use super::edit::{Changes, Editor, InvariantViolation};
+use super::operation::{CatalogError, Deregistration, Operation, Registration};
 use super::state::{Catalog, NodeEntry};
 
-type Stop = crate::change::Stop<Refusal>;
+type ApplyError = crate::change::ApplyError<CatalogError>;
 
-impl From<Refusal> for Stop {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl From<CatalogError> for ApplyError {
+    fn from(error: CatalogError) -> Self {
+        Self::Rejected(error)
     }
 }
 
 impl Catalog {
     /// Returns whether the name `node` belongs to another machine that is still alive.
-    pub fn is_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
+    pub fn is_name_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
         let owner = self.nodes.get(node);
         owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
     }
@@ -28,8 +28,8 @@ impl Catalog {
         index: Index,
         published: &Self,
         changes: &mut Changes,
-    ) -> Result<(), Stop> {
-        let edit = &mut Edit {
+    ) -> Result<(), ApplyError> {
+        let edit = &mut Editor {
             state: self,
             published,
             changes,
@@ -37,14 +37,16 @@ impl Catalog {
         };
         match operation {
             Operation::Register(registration) => register(edit, *registration),
-            Operation::Deregister(what) => deregister(edit, &what),
-            Operation::Own(node, id) => match edit.state.node(&node) {
+            Operation::Deregister(target) => deregister(edit, &target),
+            Operation::CheckOwnership(node, id) => match edit.state.node(&node) {
                 Some(owner) => Ok(validate_owner(owner, &node, Some(id), false)?),
                 None => Ok(()),
             },
             // The node may have been removed while a server was probing it.
-            Operation::Doubt(node, _) if edit.state.node(&node).is_none() => Ok(()),
-            Operation::Doubt(node, doubted) => Ok(edit.doubt_node(&node, doubted)?),
+            Operation::SetUnreachable(node, _) if edit.state.node(&node).is_none() => Ok(()),
+            Operation::SetUnreachable(node, unreachable) => {
+                Ok(edit.set_unreachable(&node, unreachable)?)
+            }
         }
     }
 }
@@ -58,7 +60,7 @@ enum NodePlan {
     Rename(NodeName),
 }
 
-fn register(edit: &mut Edit<'_>, registration: Registration) -> Result<(), Stop> {
+fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), ApplyError> {
     // Validate everything before the first edit: a rejected operation must change nothing.
     let plan = plan(edit.state, &registration)?;
     validate_services(edit.state, &plan, &registration)?;
@@ -94,11 +96,11 @@ fn register(edit: &mut Edit<'_>, registration: Registration) -> Result<(), Stop>
 /// Adds or updates an instance. A new instance is added together with its own checks. Returns the
 /// checks that remain to be added.
 fn put_service(
-    edit: &mut Edit<'_>,
+    edit: &mut Editor<'_>,
     node: &NodeName,
     service: Service,
     checks: Vec<Check>,
-) -> Result<Vec<Check>, Broken> {
+) -> Result<Vec<Check>, InvariantViolation> {
     if !is_new(edit.state, node, &service, &checks) {
         edit.put_instance(node, service)?;
         return Ok(checks);
@@ -121,18 +123,18 @@ fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check])
         && ids.into_iter().all(|id| host.check(id).is_none())
 }
 
-fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Refusal> {
+fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, CatalogError> {
     let node = &registration.node;
     let by_name = state.nodes.get(&node.name);
     if registration.skip_node_update && by_name.is_some() {
         return Ok(NodePlan::Keep);
     }
     let by_id = node.id.and_then(|id| state.node_by_id(id));
-    let elsewhere = by_id.filter(|entry| entry.node.name != node.name);
+    let renamed = by_id.filter(|entry| entry.node.name != node.name);
     if let Some(owner) = by_name {
-        validate_owner(owner, &node.name, node.id, elsewhere.is_some())?;
+        validate_owner(owner, &node.name, node.id, renamed.is_some())?;
     }
-    Ok(match elsewhere.or(by_name) {
+    Ok(match renamed.or(by_name) {
         None => NodePlan::Add,
         Some(entry) if entry.node.name.same_spelling(&node.name) => NodePlan::Replace,
         Some(entry) => NodePlan::Rename(entry.node.name.clone()),
@@ -146,13 +148,13 @@ fn validate_owner(
     name: &NodeName,
     id: Option<NodeId>,
     renames: bool,
-) -> Result<(), Refusal> {
-    let itself = id.is_none() || owner.node.id == id;
-    let nameless = owner.node.id.is_none() && !renames;
-    if itself || nameless || owner.has_failed() {
+) -> Result<(), CatalogError> {
+    let same_node = id.is_none() || owner.node.id == id;
+    let owner_has_no_id = owner.node.id.is_none() && !renames;
+    if same_node || owner_has_no_id || owner.has_failed() {
         return Ok(());
     }
-    Err(Refusal::NodeNameTaken {
+    Err(CatalogError::NodeNameTaken {
         name: name.to_string(),
         owner: owner.node.id.map(|id| id.to_string()).unwrap_or_default(),
     })
@@ -163,7 +165,7 @@ fn validate_services(
     state: &Catalog,
     plan: &NodePlan,
     registration: &Registration,
-) -> Result<(), Refusal> {
+) -> Result<(), CatalogError> {
     let host = || match plan {
         NodePlan::Keep | NodePlan::Replace => state.nodes.get(&registration.node.name),
         NodePlan::Rename(old) => state.nodes.get(old),
@@ -172,24 +174,24 @@ fn validate_services(
     let Registration {
         service, checks, ..
     } = registration;
-    let mut named = checks.iter().filter_map(|c| c.service_id.as_ref());
-    let all_there = named.all(|id| {
-        let comes = service.as_ref().is_some_and(|new| new.id == *id);
-        comes || host().is_some_and(|host| host.instance(id).is_some())
+    let mut service_ids = checks.iter().filter_map(|c| c.service_id.as_ref());
+    let all_exist = service_ids.all(|id| {
+        let in_registration = service.as_ref().is_some_and(|new| new.id == *id);
+        in_registration || host().is_some_and(|host| host.instance(id).is_some())
     });
-    if all_there {
+    if all_exist {
         return Ok(());
     }
-    Err(Refusal::MissingService {
+    Err(CatalogError::MissingService {
         node: registration.node.name.to_string(),
     })
 }
 
-fn deregister(edit: &mut Edit<'_>, what: &Deregistration) -> Result<(), Stop> {
-    if !edit.state.nodes.contains_key(what.node()) {
+fn deregister(edit: &mut Editor<'_>, target: &Deregistration) -> Result<(), ApplyError> {
+    if !edit.state.nodes.contains_key(target.node()) {
         return Ok(());
     }
-    match what {
+    match target {
         Deregistration::Node(name) => edit.remove_node(name)?,
         Deregistration::Service(name, id) => edit.remove_instance(name, id)?,
         Deregistration::Check(name, id) => edit.remove_check(name, id)?,

@@ -5,7 +5,7 @@
 //! check whose service has no row of its own is attached to a placeholder instance built from the
 //! check's service fields. The indexes that only DNS needs are omitted.
 //!
-//! **Invariant**: the number of entries is proportional to the rows; above `WEIGHT_MAX` no catalog
+//! **Invariant**: the number of entries is proportional to the rows; above `MAX_WEIGHT` no catalog
 //! is built.
 
 use std::collections::BTreeMap;
@@ -17,24 +17,24 @@ use herald_types::{
     Address, Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName, Timestamp,
 };
 
-use super::instance::{CheckEntry, CheckSummary, Instance, distinct};
-use super::keyed::{ByCheckId, ById, ByOwner};
-use super::state::{Catalog, NodeEntry, ServiceEntry, Tables};
+use super::instance::{CheckEntry, CheckSummary, Instance, distinct_tags};
+use super::keyed::{ByCheckId, ById, ByNodeAndId};
+use super::state::{Catalog, NodeEntry, ServiceEntry, TableIndexes};
 
 /// Maximum total weight of a fragment's rows. An entry weighs [`ENTRY_WEIGHT`], plus 1 for each tag
 /// and key-value pair. This allows about 400,000 entries, or a few hundred megabytes.
-pub const WEIGHT_MAX: usize = 3_200_000;
+pub const MAX_WEIGHT: usize = 3_200_000;
 /// Weight of a node, a service, an instance or a check.
 pub const ENTRY_WEIGHT: usize = 8;
 
 /// The response has too many rows to hold. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("answer has more than {} entries", WEIGHT_MAX / ENTRY_WEIGHT)]
+#[error("answer has more than {} entries", MAX_WEIGHT / ENTRY_WEIGHT)]
 pub struct FragmentError;
 
 /// The create and modify indexes of a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stamps {
+pub struct RowIndexes {
     /// The index that created the entry.
     pub create: Index,
     /// The index that last modified the entry.
@@ -43,7 +43,7 @@ pub struct Stamps {
 
 /// Name and tags of the service that a check belongs to.
 #[derive(Clone, Debug)]
-pub struct Owner {
+pub struct CheckOwner {
     /// The service name.
     pub name: ServiceName,
     /// The service tags.
@@ -55,23 +55,23 @@ pub struct Owner {
 pub struct Fragment {
     nodes: BTreeMap<NodeName, NodeRow>,
     weight: usize,
-    translates: bool,
+    translate_wan: bool,
 }
 
 #[derive(Debug, Default)]
 struct NodeRow {
-    node: Option<(Node, Stamps)>,
-    instances: BTreeMap<ServiceId, (Service, Stamps)>,
+    node: Option<(Node, RowIndexes)>,
+    instances: BTreeMap<ServiceId, (Service, RowIndexes)>,
     checks: BTreeMap<CheckId, Arc<CheckEntry>>,
-    doubted: bool,
+    unreachable: bool,
 }
 
 impl Fragment {
     /// Creates an empty fragment, optionally translating the addresses of nodes and instances to
     /// their WAN addresses.
-    pub fn translating(translates: bool) -> Self {
+    pub fn with_wan_translation(translate_wan: bool) -> Self {
         Self {
-            translates,
+            translate_wan,
             ..Self::default()
         }
     }
@@ -80,22 +80,22 @@ impl Fragment {
     ///
     /// # Errors
     /// [`FragmentError`] if the fragment grows too large.
-    pub fn put_node(&mut self, mut node: Node, stamps: Stamps) -> Result<(), FragmentError> {
-        self.weigh(ENTRY_WEIGHT + node.meta.iter().count() + node.tagged_addresses.len())?;
-        if self.translates {
-            node.translate();
+    pub fn put_node(&mut self, mut node: Node, indexes: RowIndexes) -> Result<(), FragmentError> {
+        self.add_weight(ENTRY_WEIGHT + node.meta.iter().count() + node.tagged_addresses.len())?;
+        if self.translate_wan {
+            node.translate_to_wan();
         }
         let row = self.nodes.entry(node.name.clone()).or_default();
         let known = row.node.as_ref().map(|(_, known)| known.modify);
-        if known.is_none_or(|known| known <= stamps.modify) {
-            row.node = Some((node, stamps));
+        if known.is_none_or(|known| known <= indexes.modify) {
+            row.node = Some((node, indexes));
         }
         Ok(())
     }
 
     /// Marks a node as unreachable.
-    pub fn doubt(&mut self, node: &NodeName) {
-        self.nodes.entry(node.clone()).or_default().doubted = true;
+    pub fn mark_unreachable(&mut self, node: &NodeName) {
+        self.nodes.entry(node.clone()).or_default().unreachable = true;
     }
 
     /// Adds an instance to a node.
@@ -106,14 +106,14 @@ impl Fragment {
         &mut self,
         node: &NodeName,
         mut service: Service,
-        stamps: Stamps,
+        indexes: RowIndexes,
     ) -> Result<(), FragmentError> {
-        self.weigh(ENTRY_WEIGHT + service.tags.len() + service.meta.iter().count())?;
-        if self.translates {
-            service.translate();
+        self.add_weight(ENTRY_WEIGHT + service.tags.len() + service.meta.iter().count())?;
+        if self.translate_wan {
+            service.translate_to_wan();
         }
         let instances = &mut self.nodes.entry(node.clone()).or_default().instances;
-        instances.insert(service.id.clone(), (service, stamps));
+        instances.insert(service.id.clone(), (service, indexes));
         Ok(())
     }
 
@@ -125,11 +125,11 @@ impl Fragment {
         &mut self,
         node: &NodeName,
         mut check: Check,
-        owner: Option<Owner>,
-        stamps: Stamps,
+        owner: Option<CheckOwner>,
+        indexes: RowIndexes,
     ) -> Result<(), FragmentError> {
         let tags = owner.as_ref().map_or(0, |owner| owner.tags.len());
-        self.weigh(ENTRY_WEIGHT + tags)?;
+        self.add_weight(ENTRY_WEIGHT + tags)?;
         let row = self.nodes.entry(node.clone()).or_default();
         match (&check.service_id, owner) {
             (Some(id), Some(owner)) => {
@@ -137,7 +137,7 @@ impl Fragment {
                 known.or_insert_with(|| {
                     let mut service = Service::new(id.clone(), owner.name);
                     service.tags = owner.tags.into();
-                    (service, Stamps::default())
+                    (service, RowIndexes::default())
                 });
             }
             // A check whose service appears in no row becomes a node check.
@@ -147,8 +147,8 @@ impl Fragment {
         let entry = CheckEntry {
             since: Timestamp::default(),
             check,
-            create_index: stamps.create,
-            modify_index: stamps.modify,
+            create_index: indexes.create,
+            modify_index: indexes.modify,
         };
         row.checks.insert(entry.check.id.clone(), Arc::new(entry));
         Ok(())
@@ -157,26 +157,26 @@ impl Fragment {
     /// Builds the catalog, at the index of the response.
     pub fn finish(self, index: Index) -> Catalog {
         let mut state = Catalog {
-            tables: Tables {
+            indexes: TableIndexes {
                 nodes: index,
                 services: index,
                 checks: index,
                 // Rows do not say how often instances changed, but the index advances whenever they
                 // do.
                 instance_changes: index.0,
-                ..Tables::default()
+                ..TableIndexes::default()
             },
             ..Catalog::default()
         };
         for (name, row) in self.nodes {
-            row.enter(name, index, &mut state);
+            row.insert_into(name, index, &mut state);
         }
         state
     }
 
-    fn weigh(&mut self, weight: usize) -> Result<(), FragmentError> {
+    fn add_weight(&mut self, weight: usize) -> Result<(), FragmentError> {
         self.weight = self.weight.saturating_add(weight);
-        if self.weight > WEIGHT_MAX {
+        if self.weight > MAX_WEIGHT {
             return Err(FragmentError);
         }
         Ok(())
@@ -185,46 +185,51 @@ impl Fragment {
 
 impl NodeRow {
     /// Adds the node, its instances and its checks to a catalog that does not contain it yet.
-    fn enter(self, name: NodeName, index: Index, state: &mut Catalog) {
-        let mentioned = |name| (Node::new(name, Address::None), Stamps::default());
-        let (node, stamps) = self.node.unwrap_or_else(|| mentioned(name));
-        state.tally.count_node(&node, true);
-        let mut of_instance: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
+    fn insert_into(self, name: NodeName, index: Index, state: &mut Catalog) {
+        let placeholder = |name| (Node::new(name, Address::None), RowIndexes::default());
+        let (node, indexes) = self.node.unwrap_or_else(|| placeholder(name));
+        state.totals.count_node(&node, true);
+        let mut checks_by_instance: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
         let (mut checks, mut own_checks) = (OrdSet::new(), OrdSet::new());
         for entry in self.checks.into_values() {
-            state.tally.count_check(&entry, true);
+            state.totals.count_check(&entry, true);
             checks.insert(ByCheckId(Arc::clone(&entry)));
             match &entry.check.service_id {
-                Some(id) => of_instance.entry(id.clone()).or_default().push(entry),
+                Some(id) => checks_by_instance
+                    .entry(id.clone())
+                    .or_default()
+                    .push(entry),
                 None => drop(own_checks.insert(ByCheckId(entry))),
             }
         }
         let mut instances = OrdSet::new();
-        for (id, (service, stamps)) in self.instances {
-            let checks = of_instance.remove(&id).unwrap_or_default();
+        for (id, (service, indexes)) in self.instances {
+            let checks = checks_by_instance.remove(&id).unwrap_or_default();
             let instance = Arc::new(Instance {
                 node: node.name.clone(),
                 service: Arc::new(service),
                 checks: checks.into(),
-                create_index: stamps.create,
-                modify_index: stamps.modify,
+                create_index: indexes.create,
+                modify_index: indexes.modify,
             });
             instances.insert(ById(Arc::clone(&instance)));
-            enter_service(instance, index, state);
+            index_by_service(instance, index, state);
         }
         if let Some(id) = node.id {
             state.ids.insert(id, node.name.clone());
         }
-        if self.doubted {
-            state.tally.count_doubted(true);
+        if self.unreachable {
+            state.totals.count_unreachable(true);
         }
         let entry = NodeEntry {
-            create_index: stamps.create,
-            modify_index: stamps.modify,
+            create_index: indexes.create,
+            modify_index: indexes.modify,
             instances,
             checks,
-            standing: CheckSummary::of(own_checks.iter().map(|ByCheckId(check)| check)),
-            doubted: self.doubted,
+            check_summary: CheckSummary::from_checks(
+                own_checks.iter().map(|ByCheckId(check)| check),
+            ),
+            unreachable: self.unreachable,
             own_checks,
             ..NodeEntry::new(node, Arc::default(), index)
         };
@@ -233,20 +238,20 @@ impl NodeRow {
     }
 }
 
-fn enter_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
-    state.tally.count_instance(&instance.service, true);
+fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
+    state.totals.count_instance(&instance.service, true);
     let name = &instance.service.name;
-    let (services, tally) = (&mut state.services, &mut state.tally);
+    let (services, tally) = (&mut state.services, &mut state.totals);
     let entry = services.entry(name.clone());
     let entry = entry.or_insert_with(|| {
         tally.count_service(name, true);
         Arc::new(ServiceEntry::new(name.clone(), Arc::default(), index))
     });
     let entry = Arc::make_mut(entry);
-    for tag in distinct(&instance.service.tags) {
+    for tag in distinct_tags(&instance.service.tags) {
         if entry.tags.add(Arc::clone(tag)) {
-            state.tally.count_tag(tag, true);
+            state.totals.count_tag(tag, true);
         }
     }
-    entry.instances.insert(ByOwner(instance));
+    entry.instances.insert(ByNodeAndId(instance));
 }

@@ -32,8 +32,8 @@ impl Reader {
     }
 
     /// Returns whether the catalog contains every name that exists, as on a server.
-    pub fn is_whole(&self) -> bool {
-        self.dns().is_whole()
+    pub fn is_complete(&self) -> bool {
+        self.dns().is_complete()
     }
 }
 
@@ -51,7 +51,7 @@ impl Writer {
 
 impl State {
     /// Creates a state that contains only `catalog`, at the index `applied`.
-    pub fn of(catalog: Catalog, applied: Index) -> Self {
+    pub fn from_catalog(catalog: Catalog, applied: Index) -> Self {
         Self {
             applied,
             catalog: Arc::new(catalog),

@@ -26,8 +26,8 @@ use smart_default::SmartDefault;
 
 use herald_types::{NodeName, ServiceName};
 
-use super::service_view::with_reversed_end;
-use super::slot::mark;
+use super::service_view::with_reversed_suffix;
+use super::slot::set_flag;
 use super::state::{AddressOwner, Catalog};
 
 pub use super::sequence::{Iter, Sequence};
@@ -40,18 +40,18 @@ pub use super::view::{Eligibility, Exclusion, Family, InstanceView, NodeView, Ta
 /// Lookups by name for DNS workers.
 #[derive(Debug, Default)]
 pub struct DnsIndex {
-    pub(super) services: Links<ServiceView>,
-    pub(super) nodes: Links<NodeView>,
+    pub(super) services: SlotMap<ServiceView>,
+    pub(super) nodes: SlotMap<NodeView>,
     pub(super) state: ArcSwap<Catalog>,
     /// Address owners on a client agent, whose partial catalog may not contain the true owner.
     owners: Option<ArcSwap<Owners>>,
 }
 
 /// Addresses whose owner a server has reported.
-type Owners = OrdMap<IpAddr, Arc<Owner>>;
+type Owners = OrdMap<IpAddr, Arc<CachedOwner>>;
 
 #[derive(Debug)]
-struct Owner {
+struct CachedOwner {
     owner: AddressOwner,
     used: AtomicBool,
 }
@@ -59,18 +59,18 @@ struct Owner {
 impl DnsIndex {
     /// Returns the slot of a service, given its name in ASCII lower case. Never blocks: if the
     /// shard is being written, it falls back to a slower lookup in the catalog.
-    pub fn service(&self, folded: &[u8]) -> Option<Arc<Slot<ServiceView>>> {
-        self.services.get(folded, || {
-            let name = parse::<ServiceName>(folded)?;
+    pub fn service(&self, lowercase: &[u8]) -> Option<Arc<Slot<ServiceView>>> {
+        self.services.get(lowercase, || {
+            let name = parse::<ServiceName>(lowercase)?;
             let state = self.state.load();
             state.services.get(&name).map(|entry| entry.slot.clone())
         })
     }
 
     /// Returns the slot of a node, given its full name (with dots) in ASCII lower case.
-    pub fn node(&self, folded: &[u8]) -> Option<Arc<Slot<NodeView>>> {
-        self.nodes.get(folded, || {
-            let name = parse::<NodeName>(folded)?;
+    pub fn node(&self, lowercase: &[u8]) -> Option<Arc<Slot<NodeView>>> {
+        self.nodes.get(lowercase, || {
+            let name = parse::<NodeName>(lowercase)?;
             let state = self.state.load();
             state.nodes.get(&name).map(|entry| entry.slot.clone())
         })
@@ -78,8 +78,8 @@ impl DnsIndex {
 
     /// Returns whether some node name ends in a dot followed by the given lowercase suffix, which
     /// makes the suffix an empty non-terminal of `node.<domain>`.
-    pub fn is_node_suffix(&self, folded: &[u8]) -> bool {
-        with_reversed_end(folded, |end| {
+    pub fn is_node_suffix(&self, lowercase: &[u8]) -> bool {
+        with_reversed_suffix(lowercase, |end| {
             let state = self.state.load();
             let next = state.dotted_nodes.get_next(end);
             next.is_some_and(|name| name.starts_with(end))
@@ -87,9 +87,9 @@ impl DnsIndex {
     }
 
     /// Returns whether any instance of any service has this tag (ASCII lower case).
-    pub fn is_tag(&self, folded: &[u8]) -> bool {
-        let tag = std::str::from_utf8(folded).ok();
-        tag.is_some_and(|tag| self.state.load().tags.held(tag).is_some())
+    pub fn is_tag(&self, lowercase: &[u8]) -> bool {
+        let tag = std::str::from_utf8(lowercase).ok();
+        tag.is_some_and(|tag| self.state.load().tags.get_key(tag).is_some())
     }
 
     /// Returns the owner of an address, if it is known locally. Does not allocate.
@@ -98,17 +98,17 @@ impl DnsIndex {
             return self.state.load().owner_of(ip);
         };
         let owners = owners.load();
-        let known = owners.get(&ip)?;
-        mark(&known.used);
-        Some(known.owner.clone())
+        let cached = owners.get(&ip)?;
+        set_flag(&cached.used);
+        Some(cached.owner.clone())
     }
 
     /// Returns whether the owner of an address was looked up since the last call. Only applies to a
     /// partial catalog.
     pub fn take_owner_used(&self, ip: IpAddr) -> bool {
-        let known = self.owners.as_ref();
-        let known = known.and_then(|owners| owners.load().get(&ip).cloned());
-        known.is_some_and(|known| known.used.swap(false, Ordering::Relaxed))
+        let cached = self.owners.as_ref();
+        let cached = cached.and_then(|owners| owners.load().get(&ip).cloned());
+        cached.is_some_and(|cached| cached.used.swap(false, Ordering::Relaxed))
     }
 
     /// Creates the index of a partial catalog.
@@ -119,7 +119,7 @@ impl DnsIndex {
         }
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.owners.is_none()
     }
 
@@ -128,10 +128,10 @@ impl DnsIndex {
         let Some(owners) = &self.owners else { return };
         let mut next = Owners::clone(&owners.load());
         match owner {
-            Some(owner) if next.get(&ip).is_some_and(|known| known.owner == owner) => return,
+            Some(owner) if next.get(&ip).is_some_and(|cached| cached.owner == owner) => return,
             Some(owner) => {
                 let used = AtomicBool::new(false);
-                next.insert(ip, Arc::new(Owner { owner, used }));
+                next.insert(ip, Arc::new(CachedOwner { owner, used }));
             }
             None => drop(next.remove(&ip)),
         }
@@ -144,38 +144,38 @@ impl DnsIndex {
     }
 }
 
-fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
-    std::str::from_utf8(folded).ok()?.parse().ok()
+fn parse<N: FromStr>(lowercase: &[u8]) -> Option<N> {
+    std::str::from_utf8(lowercase).ok()?.parse().ok()
 }
 
 /// Slots by name in ASCII lower case.
 #[derive(Debug, SmartDefault)]
-pub(super) struct Links<V>(DashMap<Box<[u8]>, Arc<Slot<V>>>);
+pub(super) struct SlotMap<V>(DashMap<Box<[u8]>, Arc<Slot<V>>>);
 
-impl<V> Links<V> {
+impl<V> SlotMap<V> {
     /// Returns the linked slot, using the fallback if the writer holds the shard's lock.
     fn get(
         &self,
-        folded: &[u8],
-        locked: impl FnOnce() -> Option<Arc<Slot<V>>>,
+        lowercase: &[u8],
+        fallback: impl FnOnce() -> Option<Arc<Slot<V>>>,
     ) -> Option<Arc<Slot<V>>> {
-        match self.0.try_get(folded) {
+        match self.0.try_get(lowercase) {
             TryResult::Present(slot) => Some(Arc::clone(&slot)),
             TryResult::Absent => None,
             // The catalog can lag the slots by the batch being published, so a slot that is already
             // empty belongs to a removed name.
-            TryResult::Locked => locked().filter(|slot| slot.load().is_some()),
+            TryResult::Locked => fallback().filter(|slot| slot.load().is_some()),
         }
     }
 
     /// Links a slot that already holds a view.
-    pub(super) fn link(&self, folded: Box<[u8]>, slot: Arc<Slot<V>>) {
-        self.0.insert(folded, slot);
+    pub(super) fn link(&self, lowercase: Box<[u8]>, slot: Arc<Slot<V>>) {
+        self.0.insert(lowercase, slot);
     }
 
     /// Unlinks a slot that is already empty.
-    pub(super) fn unlink(&self, folded: &[u8]) {
-        self.0.remove(folded);
+    pub(super) fn unlink(&self, lowercase: &[u8]) {
+        self.0.remove(lowercase);
     }
 
     #[cfg(test)]
@@ -185,7 +185,7 @@ impl<V> Links<V> {
 
     /// Locks the shard of a linked name, as the writer does while linking.
     #[cfg(test)]
-    pub(super) fn hold(&self, folded: &[u8]) -> impl Sized {
-        self.0.get_mut(folded).unwrap()
+    pub(super) fn lock_shard(&self, lowercase: &[u8]) -> impl Sized {
+        self.0.get_mut(lowercase).unwrap()
     }
 }

@@ -64,22 +64,22 @@ pub(super) struct CheckSummary {
 
 impl CheckSummary {
     /// The summary of checks that are all passing.
-    pub(super) const GOOD: Self = Self {
+    pub(super) const PASSING: Self = Self {
         worst: Status::Passing,
         maintenance: false,
     };
 
     /// Combines the statuses of `checks`.
-    pub(super) fn of<'a>(checks: impl IntoIterator<Item = &'a Arc<CheckEntry>>) -> Self {
-        let standings = checks.into_iter().map(|entry| {
+    pub(super) fn from_checks<'a>(checks: impl IntoIterator<Item = &'a Arc<CheckEntry>>) -> Self {
+        let summaries = checks.into_iter().map(|entry| {
             let worst = entry.check.status;
             let maintenance = worst == Status::Critical && entry.check.is_maintenance();
             Self { worst, maintenance }
         });
-        standings.fold(Self::GOOD, Self::and)
+        summaries.fold(Self::PASSING, Self::combine)
     }
 
-    pub(super) fn and(self, other: Self) -> Self {
+    pub(super) fn combine(self, other: Self) -> Self {
         Self {
             worst: self.worst.max(other.worst),
             maintenance: self.maintenance || other.maintenance,
@@ -102,7 +102,7 @@ pub(super) fn is_same_check(left: &Check, right: &Check) -> bool {
 }
 
 /// Returns the distinct tags. Deduplicates by sorting, since a registration may have very many.
-pub(super) fn distinct(tags: &[Arc<str>]) -> Vec<&Arc<str>> {
+pub(super) fn distinct_tags(tags: &[Arc<str>]) -> Vec<&Arc<str>> {
     let mut distinct: Vec<&Arc<str>> = tags.iter().collect();
     distinct.sort_unstable();
     distinct.dedup();

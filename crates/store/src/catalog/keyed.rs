@@ -23,7 +23,7 @@ pub(super) struct ById(pub(super) Arc<Instance>);
 
 /// An instance ordered by node and then ID, as within a service.
 #[derive(Clone, Debug)]
-pub(super) struct ByOwner(pub(super) Arc<Instance>);
+pub(super) struct ByNodeAndId(pub(super) Arc<Instance>);
 
 /// A check ordered by ID.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ macro_rules! ordered {
 }
 
 ordered!(ById, |left, right| left.service.id.cmp(&right.service.id));
-ordered!(ByOwner, |left, right| {
+ordered!(ByNodeAndId, |left, right| {
     let by_node = left.node.cmp(&right.node);
     by_node.then_with(|| left.service.id.cmp(&right.service.id))
 });
@@ -81,24 +81,27 @@ impl<T> AddressEntry<T> {
     /// Creates an entry that assigns `ip` to `owner`.
     pub(super) fn new(ip: IpAddr, owner: T) -> Self {
         let owner = Some(owner);
-        Self { owner, ..first(ip) }
+        Self {
+            owner,
+            ..lower_bound(ip)
+        }
     }
 
     /// Returns the owner if this entry is for `ip`.
     pub(super) fn owner_of(&self, ip: IpAddr) -> Option<&T> {
-        self.owner.as_ref().filter(|_| self.ip == octets(ip))
+        self.owner.as_ref().filter(|_| self.ip == address_key(ip))
     }
 }
 
 /// Returns an entry that sorts before all owners of `ip`.
-pub(super) fn first<T>(ip: IpAddr) -> AddressEntry<T> {
+pub(super) fn lower_bound<T>(ip: IpAddr) -> AddressEntry<T> {
     AddressEntry {
-        ip: octets(ip),
+        ip: address_key(ip),
         owner: None,
     }
 }
 
-fn octets(ip: IpAddr) -> [u8; 16] {
+fn address_key(ip: IpAddr) -> [u8; 16] {
     let ip: Ipv6Addr = match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
@@ -111,16 +114,18 @@ fn octets(ip: IpAddr) -> [u8; 16] {
 /// Inserting in ascending order leaves every leaf half empty: a full leaf splits, and its first
 /// half never receives another element. Every third element is therefore held back for a second
 /// pass.
-pub(super) fn in_rounds<T>(sorted: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
-    let (mut sorted, mut second) = (sorted.into_iter().enumerate(), VecDeque::new());
+pub(super) fn dense_insert_order<T>(
+    sorted: impl IntoIterator<Item = T>,
+) -> impl Iterator<Item = T> {
+    let (mut sorted, mut deferred) = (sorted.into_iter().enumerate(), VecDeque::new());
     std::iter::from_fn(move || {
         for (number, element) in sorted.by_ref() {
             if number % 3 < 2 {
                 return Some(element);
             }
-            second.push_back(element);
+            deferred.push_back(element);
         }
-        second.pop_front()
+        deferred.pop_front()
     })
 }
 
@@ -144,10 +149,10 @@ impl<K: Ord + Clone> Multiset<K> {
     }
 
     /// Builds a multiset from sorted keys, which may repeat.
-    pub(super) fn of_sorted(keys: Vec<K>) -> Self {
+    pub(super) fn from_sorted(keys: Vec<K>) -> Self {
         let distinct = keys.into_iter().dedup_with_count();
         let distinct = distinct.map(|(times, key)| (key, u32::try_from(times).unwrap_or(u32::MAX)));
-        Self(in_rounds(distinct).collect())
+        Self(dense_insert_order(distinct).collect())
     }
 
     /// Removes one occurrence of `key`. Returns whether it was the last.
@@ -164,7 +169,7 @@ impl<K: Ord + Clone> Multiset<K> {
     }
 
     /// Returns the stored key that equals `key`.
-    pub(super) fn held<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&K>
+    pub(super) fn get_key<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&K>
     where
         K: Borrow<Q>,
     {
@@ -187,9 +192,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_give_every_element_once() {
+    fn dense_insert_order_yields_every_element_once() {
         for length in [0, 1, 2, 3, 100] {
-            let rounds: Vec<u32> = in_rounds(0..length).collect();
+            let rounds: Vec<u32> = dense_insert_order(0..length).collect();
             assert!(rounds.iter().filter(|n| *n % 3 == 2).is_sorted());
             let mut sorted = rounds;
             sorted.sort_unstable();
@@ -198,9 +203,9 @@ mod tests {
     }
 
     #[test]
-    fn sorted_keys_are_counted_as_they_would_be_one_by_one() {
+    fn from_sorted_counts_like_single_inserts() {
         let keys = [1, 1, 2, 5, 5, 5, 9].map(|number| number.to_string());
-        let mut counted = Multiset::of_sorted(keys.to_vec());
+        let mut counted = Multiset::from_sorted(keys.to_vec());
         assert!(counted.keys().eq(["1", "2", "5", "9"]));
         for key in &keys {
             let rest = counted.0.get(key).copied();

@@ -15,7 +15,6 @@ mod instance;
 mod keyed;
 mod keys;
 mod operation;
-mod pace;
 mod parallel;
 mod publish;
 mod rdata;
@@ -24,18 +23,19 @@ mod service_view;
 mod size;
 mod slot;
 mod subset;
-mod tally;
+mod totals;
 mod transition;
 mod view;
+mod yielder;
 
 #[cfg(test)]
 mod tests;
 
-pub(super) use self::edit::{Changes, Marks, NodeEvent};
+pub(super) use self::edit::{Changes, DirtySet, NodeEvent};
 pub use self::handles::{open_client, open_server};
-pub(super) use self::install::succeed;
+pub(super) use self::install::take_over;
 pub use self::instance::{CheckEntry, Instance};
 pub use self::keys::WatchKey;
-pub use self::operation::{Deregistration, Operation, Refusal, Registration};
+pub use self::operation::{CatalogError, Deregistration, Operation, Registration};
 pub use self::state::{Catalog, NodeEntry, ServiceEntry};
 pub(super) use self::transition::{Transition, Versions};

@@ -15,44 +15,53 @@ pub enum Operation {
     Deregister(Deregistration),
     /// Rejects the command if another live machine has the node's name, and changes nothing
     /// otherwise. An agent puts this before operations that do not carry its node ID.
-    Own(NodeName, NodeId),
+    CheckOwnership(NodeName, NodeId),
     /// Sets or clears a node's unreachable mark, which means that its agent cannot be reached
     /// although gossip has not declared it dead. An unknown node is ignored.
-    Doubt(NodeName, bool),
+    SetUnreachable(NodeName, bool),
 }
 
 impl Operation {
     /// Returns the operation's kind. Kinds count up from 1 and are never reused.
     pub fn kind(&self) -> u16 {
         match self {
-            Self::Register(registration) if registration.has_rest() => Self::WITH_REST,
+            Self::Register(registration) if registration.has_passthrough() => {
+                Self::REGISTER_WITH_PASSTHROUGH
+            }
             Self::Register(_) => 1,
             Self::Deregister(_) => 2,
-            Self::Own(..) => Self::OWN,
-            Self::Doubt(..) => Self::DOUBT,
+            Self::CheckOwnership(..) => Self::CHECK_OWNERSHIP,
+            Self::SetUnreachable(..) => Self::SET_UNREACHABLE,
         }
     }
 
-    /// The kind of a registration with a [`Rest`](crate::types::Rest), which earlier releases
+    /// The kind of a registration with a [`PassthroughFields`](crate::types::PassthroughFields), which earlier releases
     /// cannot read.
-    const WITH_REST: u16 = 4;
-    const OWN: u16 = 5;
-    const DOUBT: u16 = 6;
+    const REGISTER_WITH_PASSTHROUGH: u16 = 4;
+    const CHECK_OWNERSHIP: u16 = 5;
+    const SET_UNREACHABLE: u16 = 6;
     /// All kinds.
-    pub(crate) const KINDS: [u16; 5] = [1, 2, Self::WITH_REST, Self::OWN, Self::DOUBT];
+    pub(crate) const KINDS: [u16; 5] = [
+        1,
+        2,
+        Self::REGISTER_WITH_PASSTHROUGH,
+        Self::CHECK_OWNERSHIP,
+        Self::SET_UNREACHABLE,
+    ];
 
     /// Returns whether the whole operation must be omitted for servers that only know kinds up to
     /// `max_kind`.
-    pub fn is_beyond(&self, newest: u16) -> bool {
-        matches!(self, Self::Own(..) | Self::Doubt(..)) && newest < self.kind()
+    pub fn is_omitted_for(&self, max_kind: u16) -> bool {
+        matches!(self, Self::CheckOwnership(..) | Self::SetUnreachable(..))
+            && max_kind < self.kind()
     }
 
     /// Strips the fields that servers cannot read if they only know kinds up to `max_kind`.
-    pub fn reduce_to(&mut self, newest: u16) {
+    pub fn downgrade_to(&mut self, max_kind: u16) {
         if let Self::Register(registration) = self
-            && newest < Self::WITH_REST
+            && max_kind < Self::REGISTER_WITH_PASSTHROUGH
         {
-            registration.drop_rest();
+            registration.strip_passthrough();
         }
     }
 }
@@ -78,18 +87,18 @@ impl From<Registration> for Operation {
 }
 
 impl Registration {
-    fn has_rest(&self) -> bool {
+    fn has_passthrough(&self) -> bool {
         let service = self.service.as_ref();
-        service.is_some_and(|service| service.rest.is_some())
-            || self.checks.iter().any(|check| check.rest.is_some())
+        service.is_some_and(|service| service.passthrough.is_some())
+            || self.checks.iter().any(|check| check.passthrough.is_some())
     }
 
-    fn drop_rest(&mut self) {
+    fn strip_passthrough(&mut self) {
         if let Some(service) = &mut self.service {
-            service.rest = None;
+            service.passthrough = None;
         }
         for check in &mut self.checks {
-            check.rest = None;
+            check.passthrough = None;
         }
     }
 }
@@ -115,7 +124,7 @@ impl Deregistration {
 
 /// Why the catalog rejected a command. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum CatalogError {
     /// A check names a service that its node does not have.
     #[error("failed inserting check: Missing service registration on node {node:?}")]
     MissingService {
@@ -134,7 +143,7 @@ pub enum Refusal {
 
 /// The stored encoding, which must never change: see the invariants of [`crate::store::stored`].
 impl Operation {
-    pub(crate) fn put_fields(&self, fields: &mut Record<'_>) {
+    pub(crate) fn encode_fields(&self, fields: &mut Record<'_>) {
         match self {
             Self::Register(registration) => {
                 fields.required(&registration.node);
@@ -143,29 +152,33 @@ impl Operation {
                 fields.field(&registration.checks);
             }
             Self::Deregister(entry) => fields.required(entry),
-            Self::Own(node, id) => {
+            Self::CheckOwnership(node, id) => {
                 fields.required(node);
                 fields.required(id);
             }
-            Self::Doubt(node, doubted) => {
+            Self::SetUnreachable(node, unreachable) => {
                 fields.required(node);
-                fields.required(doubted);
+                fields.required(unreachable);
             }
         }
     }
 
-    pub(crate) fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    pub(crate) fn decode_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match kind {
-            1 | Self::WITH_REST => registration(fields),
+            1 | Self::REGISTER_WITH_PASSTHROUGH => decode_registration(fields),
             2 => fields.required().map(Self::Deregister),
-            Self::OWN => Ok(Self::Own(fields.required()?, fields.required()?)),
-            Self::DOUBT => Ok(Self::Doubt(fields.required()?, fields.required()?)),
+            Self::CHECK_OWNERSHIP => {
+                Ok(Self::CheckOwnership(fields.required()?, fields.required()?))
+            }
+            Self::SET_UNREACHABLE => {
+                Ok(Self::SetUnreachable(fields.required()?, fields.required()?))
+            }
             _ => Err(fields.malformed("no operation has this kind")),
         }
     }
 }
 
-fn registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
+fn decode_registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
     Ok(Operation::Register(Box::new(Registration {
         node: fields.required()?,
         skip_node_update: fields.field()?,
@@ -185,8 +198,8 @@ impl Stored for Deregistration {
     }
 
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let (what, node): (u16, _) = from.required()?;
-        Ok(match what {
+        let (tag, node): (u16, _) = from.required()?;
+        Ok(match tag {
             0 => Self::Node(node),
             1 => Self::Service(node, from.required()?),
             2 => Self::Check(node, from.required()?),
@@ -200,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_not_all_servers_can_read_is_left_out() {
+    fn downgrade_omits_what_older_servers_cannot_read() {
         let node = herald_types::Node {
             id: None,
             name: "n1".parse().unwrap(),
@@ -217,7 +230,7 @@ mod tests {
             service_id: None,
             check_type: herald_types::CheckType::Unknown,
             definition: None,
-            rest: herald_types::Rest::new(*b"x"),
+            passthrough: herald_types::PassthroughFields::new(*b"x"),
         };
         let mut registration = Operation::Register(Box::new(Registration {
             node,
@@ -225,13 +238,13 @@ mod tests {
             service: None,
             checks: vec![check],
         }));
-        registration.reduce_to(Operation::WITH_REST);
-        assert_eq!(registration.kind(), Operation::WITH_REST);
-        registration.reduce_to(3);
+        registration.downgrade_to(Operation::REGISTER_WITH_PASSTHROUGH);
+        assert_eq!(registration.kind(), Operation::REGISTER_WITH_PASSTHROUGH);
+        registration.downgrade_to(3);
         assert_eq!(registration.kind(), 1);
-        let own = Operation::Own("n1".parse().unwrap(), NodeId::random());
-        assert!(own.is_beyond(4) && !own.is_beyond(5));
-        let doubt = Operation::Doubt("n1".parse().unwrap(), true);
-        assert!(doubt.is_beyond(5) && !doubt.is_beyond(crate::KIND_NEWEST));
+        let own = Operation::CheckOwnership("n1".parse().unwrap(), NodeId::random());
+        assert!(own.is_omitted_for(4) && !own.is_omitted_for(5));
+        let mark = Operation::SetUnreachable("n1".parse().unwrap(), true);
+        assert!(mark.is_omitted_for(5) && !mark.is_omitted_for(crate::LATEST_KIND));
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, Builder};
 
 /// Entries that a thread claims at a time; small, so that no thread waits long for another.
-const PORTION: usize = 64;
+const CHUNK_LEN: usize = 64;
 
 /// Applies `each` to all `entries` and returns the results in order.
 pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync) -> Vec<R> {
@@ -15,31 +15,33 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
     let work = || {
         let mut done = Vec::new();
         loop {
-            let start = next.fetch_add(PORTION, Ordering::Relaxed);
-            let end = start.saturating_add(PORTION).min(entries.len());
-            let Some(portion) = entries.get(start..end).filter(|found| !found.is_empty()) else {
+            let start = next.fetch_add(CHUNK_LEN, Ordering::Relaxed);
+            let end = start.saturating_add(CHUNK_LEN).min(entries.len());
+            let Some(chunk) = entries.get(start..end).filter(|found| !found.is_empty()) else {
                 return done;
             };
-            done.push((start, portion.iter().map(&each).collect::<Vec<R>>()));
+            done.push((start, chunk.iter().map(&each).collect::<Vec<R>>()));
         }
     };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let helpers = cores.min(entries.len().div_ceil(PORTION)).saturating_sub(1);
-    let mut portions = thread::scope(|scope| {
+    let helpers = cores
+        .min(entries.len().div_ceil(CHUNK_LEN))
+        .saturating_sub(1);
+    let mut chunks = thread::scope(|scope| {
         let spawn = |_| Builder::new().spawn_scoped(scope, work);
         // If a thread cannot be spawned, the others do its share.
         let running: Vec<_> = (0..helpers).map_while(|n| spawn(n).ok()).collect();
-        let mut portions = work();
+        let mut chunks = work();
         for helper in running {
             match helper.join() {
-                Ok(done) => portions.extend(done),
+                Ok(done) => chunks.extend(done),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         }
-        portions
+        chunks
     });
-    portions.sort_unstable_by_key(|(start, _)| *start);
-    portions.into_iter().flat_map(|(_, done)| done).collect()
+    chunks.sort_unstable_by_key(|(start, _)| *start);
+    chunks.into_iter().flat_map(|(_, done)| done).collect()
 }
 
 #[cfg(test)]
@@ -47,8 +49,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_come_in_the_order_of_the_entries() {
-        for length in [0, 1, PORTION, 10 * PORTION + 7] {
+    fn results_keep_input_order() {
+        for length in [0, 1, CHUNK_LEN, 10 * CHUNK_LEN + 7] {
             let entries: Vec<_> = (0..length).collect();
             let doubled: Vec<_> = entries.iter().map(|entry| entry * 2).collect();
             assert_eq!(map(&entries, |entry| entry * 2), doubled);

@@ -10,32 +10,32 @@ use std::sync::Arc;
 
 use herald_types::{NodeName, Service, ServiceId, ServiceName};
 
-use super::edit::{Broken, Changes};
-use super::index::{DnsIndex, Links};
-use super::pace::Pace;
+use super::edit::{Changes, InvariantViolation};
+use super::index::{DnsIndex, SlotMap};
 use super::parallel;
 use super::service_view::ServiceView;
 use super::slot::Slot;
 use super::state::{Catalog, NodeEntry, ServiceEntry, eligibility};
 use super::view::{Eligibility, NodeView};
+use super::yielder::Yielder;
 
 impl DnsIndex {
     /// Publishes the views of `new` that differ from those of `old`. On error, nothing is
     /// published.
-    pub(crate) fn follow(
+    pub(crate) fn publish_changes(
         &self,
         old: &Catalog,
         new: &Arc<Catalog>,
         changes: &Changes,
-    ) -> Result<(), Broken> {
-        let nodes = changes.marks.nodes.iter();
+    ) -> Result<(), InvariantViolation> {
+        let nodes = changes.dirty.nodes.iter();
         let nodes = nodes
             .filter_map(|name| node_update(old, new, name))
             .collect();
-        let mut services = Vec::with_capacity(changes.marks.instances.len());
-        let mut pace = Pace::default();
-        for (name, owners) in &changes.marks.instances {
-            pace.step();
+        let mut services = Vec::with_capacity(changes.dirty.instances.len());
+        let mut yielder = Yielder::default();
+        for (name, owners) in &changes.dirty.instances {
+            yielder.step();
             services.extend(service_update(old, new, name, owners)?);
         }
         self.commit(nodes, services, new);
@@ -43,15 +43,15 @@ impl DnsIndex {
     }
 
     /// Publishes all views of `catalog` in an empty index.
-    pub(crate) fn fill(&self, catalog: &Arc<Catalog>) {
+    pub(crate) fn publish_all(&self, catalog: &Arc<Catalog>) {
         let nodes = catalog.nodes().map(|entry| link_node(entry)).collect();
         // Every instance looks up its node, and hashing is cheaper than comparing names down a
         // tree.
-        let hosts = catalog.nodes().map(|entry| (&entry.node.name, entry));
-        let hosts: HashMap<_, _> = hosts.collect();
+        let nodes_by_name = catalog.nodes().map(|entry| (&entry.node.name, entry));
+        let nodes_by_name: HashMap<_, _> = nodes_by_name.collect();
         let services: Vec<_> = catalog.services().collect();
         let services = parallel::map(&services, |entry| {
-            link_service(entry, |name| hosts.get(name).copied())
+            link_service(entry, |name| nodes_by_name.get(name).copied())
         });
         self.commit(nodes, services, catalog);
     }
@@ -64,8 +64,8 @@ impl DnsIndex {
         services: Vec<Update<ServiceView>>,
         catalog: &Arc<Catalog>,
     ) {
-        store(&self.nodes, nodes);
-        store(&self.services, services);
+        apply_updates(&self.nodes, nodes);
+        apply_updates(&self.services, services);
         self.state.store(Arc::clone(catalog));
     }
 }
@@ -81,19 +81,19 @@ enum Update<V> {
     Unlink(Box<[u8]>, Arc<Slot<V>>),
 }
 
-fn store<V>(links: &Links<V>, updates: Vec<Update<V>>) {
-    let mut pace = Pace::default();
+fn apply_updates<V>(slots: &SlotMap<V>, updates: Vec<Update<V>>) {
+    let mut yielder = Yielder::default();
     for update in updates {
-        pace.step();
+        yielder.step();
         match update {
             Update::Store(slot, view) => slot.store(Some(view)),
             Update::Link(name, slot, view) => {
                 slot.store(Some(view));
-                links.link(name, slot);
+                slots.link(name, slot);
             }
             Update::Unlink(name, slot) => {
                 slot.store(None);
-                links.unlink(&name);
+                slots.unlink(&name);
             }
         }
     }
@@ -118,7 +118,7 @@ fn link_service<'a>(
     entry: &ServiceEntry,
     node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
 ) -> Update<ServiceView> {
-    let view = Arc::new(entry.view(node));
+    let view = Arc::new(entry.build_view(node));
     Update::Link(entry.name.folded(), Arc::clone(&entry.slot), view)
 }
 
@@ -127,7 +127,7 @@ fn service_update(
     new: &Catalog,
     name: &ServiceName,
     owners: &BTreeSet<(NodeName, ServiceId)>,
-) -> Result<Option<Update<ServiceView>>, Broken> {
+) -> Result<Option<Update<ServiceView>>, InvariantViolation> {
     let Some(entry) = new.services.get(name) else {
         let before = old.services.get(name);
         return Ok(before.map(|entry| Update::Unlink(name.folded(), Arc::clone(&entry.slot))));
@@ -137,43 +137,43 @@ fn service_update(
     let Some(current) = slot.load().as_ref().map(Arc::clone) else {
         return Ok(Some(link_service(entry, |name| new.nodes.get(name))));
     };
-    let view = if is_mostly_new(entry, owners.len()) {
-        Some(entry.view(|name| new.nodes.get(name)))
+    let view = if should_rebuild(entry, owners.len()) {
+        Some(entry.build_view(|name| new.nodes.get(name)))
     } else {
-        revise(&current, old, new, entry, owners)?
+        patch_view(&current, old, new, entry, owners)?
     };
     Ok(view.map(|view| Update::Store(slot, Arc::new(view))))
 }
 
 /// Returns whether so many instances changed that rebuilding the view is cheaper than patching it.
-fn is_mostly_new(entry: &ServiceEntry, changed: usize) -> bool {
+fn should_rebuild(entry: &ServiceEntry, changed: usize) -> bool {
     changed > 8 && changed > entry.len() / 8
 }
 
 /// Returns the current view with the changed instances replaced, or `None` if nothing differs.
-fn revise(
+fn patch_view(
     current: &ServiceView,
     old: &Catalog,
     new: &Catalog,
     entry: &ServiceEntry,
     owners: &BTreeSet<(NodeName, ServiceId)>,
-) -> Result<Option<ServiceView>, Broken> {
+) -> Result<Option<ServiceView>, InvariantViolation> {
     let mut view = current.clone();
     let mut changed = !view.name.same_spelling(&entry.name);
     view.name = entry.name.clone();
     for owner in owners {
-        let before = part_of(old, &entry.name, owner);
-        let after = part_of(new, &entry.name, owner);
-        changed |= view
-            .replace(before, after)
-            .ok_or(Broken("an instance is not in its service's view"))?;
+        let before = member_of(old, &entry.name, owner);
+        let after = member_of(new, &entry.name, owner);
+        changed |= view.replace(before, after).ok_or(InvariantViolation(
+            "an instance is not in its service's view",
+        ))?;
     }
     Ok(changed.then_some(view))
 }
 
 /// Returns an instance's registration and eligibility, if it exists and belongs to the service
 /// `name`.
-fn part_of<'a>(
+fn member_of<'a>(
     state: &'a Catalog,
     name: &ServiceName,
     (node, id): &(NodeName, ServiceId),

@@ -3,36 +3,36 @@
 //! These functions are pure. They return `None` for input that cannot be encoded, and never panic.
 
 /// Longest label (RFC 1035 §2.3.4).
-const LABEL_OCTETS_MAX: usize = 63;
+const MAX_LABEL_BYTES: usize = 63;
 /// Longest name in wire format, with the root (RFC 1035 §2.3.4).
-const NAME_OCTETS_MAX: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 /// Longest character-string (RFC 1035 §3.3).
-const STRING_OCTETS_MAX: usize = 255;
+const MAX_STRING_BYTES: usize = 255;
 /// Longest RDATA: its length has 16 bits (RFC 1035 §3.2.1).
-const RDATA_OCTETS_MAX: usize = 65_535;
+const MAX_RDATA_BYTES: usize = 65_535;
 
 /// Encodes the labels of `name` in wire format, without the root and preserving case. Returns
 /// `None` if a label is empty or longer than 63 bytes, or if the name with its root exceeds 255
 /// bytes.
 pub(super) fn labels(name: &str) -> Option<Box<[u8]>> {
-    let mut octets = Vec::with_capacity(name.len() + 1);
+    let mut bytes = Vec::with_capacity(name.len() + 1);
     for label in name.split('.') {
         let length = u8::try_from(label.len()).ok()?;
-        if !(1..=LABEL_OCTETS_MAX).contains(&label.len()) {
+        if !(1..=MAX_LABEL_BYTES).contains(&label.len()) {
             return None;
         }
-        octets.push(length);
-        octets.extend_from_slice(label.as_bytes());
+        bytes.push(length);
+        bytes.extend_from_slice(label.as_bytes());
     }
-    (octets.len() < NAME_OCTETS_MAX).then(|| octets.into())
+    (bytes.len() < MAX_NAME_BYTES).then(|| bytes.into())
 }
 
 /// Encodes a host name in wire format, with the root. A trailing dot is ignored. Fails like
 /// [`labels`].
 pub(super) fn host(name: &str) -> Option<Box<[u8]>> {
-    let mut octets = labels(name.strip_suffix('.').unwrap_or(name))?.into_vec();
-    octets.push(0);
-    Some(octets.into())
+    let mut bytes = labels(name.strip_suffix('.').unwrap_or(name))?.into_vec();
+    bytes.push(0);
+    Some(bytes.into())
 }
 
 /// Encodes one metadata pair as TXT RDATA of the form `key=value` (RFC 1464 §2). Returns `None` if
@@ -42,20 +42,20 @@ pub(super) fn host(name: &str) -> Option<Box<[u8]>> {
 /// only itself. If the key starts with `rfc1035-`, only the value is written.
 pub(super) fn txt(key: &str, value: &str) -> Option<Box<[u8]>> {
     let mut text = Vec::with_capacity(key.len() + value.len() + 2);
-    if !starts_with_folded(key, "rfc1035-") {
+    if !starts_with_ignore_case(key, "rfc1035-") {
         quote_key(key, &mut text);
         text.push(b'=');
     }
-    for octet in value.bytes() {
-        if octet == b'`' {
+    for byte in value.bytes() {
+        if byte == b'`' {
             text.push(b'`');
         }
-        text.push(octet);
+        text.push(byte);
     }
     character_strings(&text)
 }
 
-fn starts_with_folded(text: &str, prefix: &str) -> bool {
+fn starts_with_ignore_case(text: &str, prefix: &str) -> bool {
     text.as_bytes()
         .get(..prefix.len())
         .is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
@@ -64,25 +64,25 @@ fn starts_with_folded(text: &str, prefix: &str) -> bool {
 fn quote_key(key: &str, text: &mut Vec<u8>) {
     let leading = key.len() - key.trim_start_matches(' ').len();
     let trailing = key.trim_end_matches(' ').len();
-    for (position, octet) in key.bytes().enumerate() {
-        let outer_space = octet == b' ' && (position < leading || position >= trailing);
-        if outer_space || octet == b'`' || octet == b'=' {
+    for (position, byte) in key.bytes().enumerate() {
+        let outer_space = byte == b' ' && (position < leading || position >= trailing);
+        if outer_space || byte == b'`' || byte == b'=' {
             text.push(b'`');
         }
-        text.push(octet);
+        text.push(byte);
     }
 }
 
 fn character_strings(text: &[u8]) -> Option<Box<[u8]>> {
-    let mut rdata = Vec::with_capacity(text.len() + text.len() / STRING_OCTETS_MAX + 1);
+    let mut rdata = Vec::with_capacity(text.len() + text.len() / MAX_STRING_BYTES + 1);
     if text.is_empty() {
         rdata.push(0); // At least one string, even if empty (RFC 1035 §3.3.14).
     }
-    for string in text.chunks(STRING_OCTETS_MAX) {
+    for string in text.chunks(MAX_STRING_BYTES) {
         rdata.push(u8::try_from(string.len()).ok()?);
         rdata.extend_from_slice(string);
     }
-    (rdata.len() <= RDATA_OCTETS_MAX).then(|| rdata.into())
+    (rdata.len() <= MAX_RDATA_BYTES).then(|| rdata.into())
 }
 
 #[cfg(test)]
@@ -112,7 +112,7 @@ mod tests {
         }
 
         #[test]
-        fn long_texts_are_split_at_255_octets() {
+        fn long_texts_are_split_at_255_bytes() {
             let rdata = txt("k", &"v".repeat(512)).unwrap();
             assert_eq!((rdata[0], rdata[256], rdata[512]), (255, 255, 4));
             assert_eq!(rdata.len(), 3 + 2 + 512);
@@ -140,7 +140,7 @@ mod tests {
         }
 
         #[test]
-        fn whole_strings_have_no_key() {
+        fn rfc1035_prefix_omits_the_key() {
             assert_eq!(text("RFC1035-x", "v=spf1"), "v=spf1");
             assert_eq!(text("rfc1035", "x"), "rfc1035=x");
             assert_eq!(txt("rfc1035-x", "").unwrap()[..], [0]);

@@ -69,11 +69,11 @@ impl<T> Sequence<T> {
             match node {
                 Node::Leaf(leaf) => return (leaf, position),
                 Node::Branch(children) => {
-                    let place = children.partition_point(|child| child.end <= position);
-                    let Some(child) = children.get(place) else {
+                    let at = children.partition_point(|child| child.end <= position);
+                    let Some(child) = children.get(at) else {
                         return (&[], position);
                     };
-                    position -= start(children, place);
+                    position -= child_start(children, at);
                     node = &child.node;
                 }
             }
@@ -89,7 +89,7 @@ impl<T: Clone> Sequence<T> {
     pub(super) fn insert(&mut self, position: usize, element: T) {
         assert!(position <= self.length, "position is past the end");
         self.length += 1;
-        self.root = top(self.root.insert(position, element));
+        self.root = build_root(self.root.insert(position, element));
     }
 
     /// Removes the element at `position`.
@@ -144,12 +144,12 @@ impl<T: Clone> Node<T> {
             }
             Self::Branch(children) => {
                 let last = children.len() - 1;
-                let place = children
+                let at = children
                     .partition_point(|child| child.end < position)
                     .min(last);
-                let position = position - start(children, place);
-                let changed = children[place].node.insert(position, element);
-                branches(with(children, place..place + 1, changed))
+                let position = position - child_start(children, at);
+                let changed = children[at].node.insert(position, element);
+                branches(splice(children, at..at + 1, changed))
             }
         }
     }
@@ -161,21 +161,21 @@ impl<T: Clone> Node<T> {
                 Self::Leaf(before.iter().chain(after).cloned().collect())
             }
             Self::Branch(children) => {
-                let place = children.partition_point(|child| child.end <= position);
-                let position = position - start(children, place);
-                let changed = children[place].node.remove(position);
+                let at = children.partition_point(|child| child.end <= position);
+                let position = position - child_start(children, at);
+                let changed = children[at].node.remove(position);
                 // Merge an underfull child with a sibling to keep the minimum width.
                 let nodes = if changed.width() >= WIDTH / 4 || children.len() == 1 {
-                    with(children, place..place + 1, vec![changed])
-                } else if place > 0 {
-                    let joined = children[place - 1].node.join(&changed);
-                    with(children, place - 1..place + 1, joined)
+                    splice(children, at..at + 1, vec![changed])
+                } else if at > 0 {
+                    let joined = children[at - 1].node.join(&changed);
+                    splice(children, at - 1..at + 1, joined)
                 } else {
                     let joined = changed.join(&children[1].node);
-                    with(children, 0..2, joined)
+                    splice(children, 0..2, joined)
                 };
                 // No wider than before, so no need to split.
-                Self::Branch(counted(nodes))
+                Self::Branch(with_offsets(nodes))
             }
         }
     }
@@ -193,10 +193,10 @@ impl<T: Clone> Node<T> {
                 )
             }
             Self::Branch(children) => {
-                let place = children.partition_point(|child| child.end <= position);
-                let position = position - start(children, place);
-                let changed = vec![children[place].node.set(position, element)];
-                Self::Branch(counted(with(children, place..place + 1, changed)))
+                let at = children.partition_point(|child| child.end <= position);
+                let position = position - child_start(children, at);
+                let changed = vec![children[at].node.set(position, element)];
+                Self::Branch(with_offsets(splice(children, at..at + 1, changed)))
             }
         }
     }
@@ -215,24 +215,28 @@ impl<T: Clone> Node<T> {
 }
 
 /// Returns the number of elements before the given child.
-fn start<T>(children: &[Child<T>], place: usize) -> usize {
-    match place.checked_sub(1) {
+fn child_start<T>(children: &[Child<T>], at: usize) -> usize {
+    match at.checked_sub(1) {
         Some(before) => children[before].end,
         None => 0,
     }
 }
 
 /// Returns the nodes of `children` with those in `range` replaced.
-fn with<T: Clone>(children: &[Child<T>], range: Range<usize>, by: Vec<Node<T>>) -> Vec<Node<T>> {
-    let mut nodes = Vec::with_capacity(children.len() + by.len());
+fn splice<T: Clone>(
+    children: &[Child<T>],
+    range: Range<usize>,
+    replacement: Vec<Node<T>>,
+) -> Vec<Node<T>> {
+    let mut nodes = Vec::with_capacity(children.len() + replacement.len());
     let node = |child: &Child<T>| child.node.clone();
     nodes.extend(children[..range.start].iter().map(node));
-    nodes.extend(by);
+    nodes.extend(replacement);
     nodes.extend(children[range.end..].iter().map(node));
     nodes
 }
 
-fn counted<T: Clone>(nodes: Vec<Node<T>>) -> Arc<[Child<T>]> {
+fn with_offsets<T: Clone>(nodes: Vec<Node<T>>) -> Arc<[Child<T>]> {
     let mut end = 0;
     let count = |node: Node<T>| {
         end += node.len();
@@ -247,7 +251,7 @@ fn leaves<T: Clone>(elements: impl Iterator<Item = T>) -> Vec<Node<T>> {
     if elements.len() <= WIDTH {
         return vec![Node::Leaf(elements)];
     }
-    let parts = parts(elements.len());
+    let parts = split_evenly(elements.len());
     parts
         .map(|part| Node::Leaf(elements[part].into()))
         .collect()
@@ -256,23 +260,23 @@ fn leaves<T: Clone>(elements: impl Iterator<Item = T>) -> Vec<Node<T>> {
 /// Packs `nodes` into as few branches as possible, of about equal width.
 fn branches<T: Clone>(nodes: Vec<Node<T>>) -> Vec<Node<T>> {
     if nodes.len() <= WIDTH {
-        return vec![Node::Branch(counted(nodes))];
+        return vec![Node::Branch(with_offsets(nodes))];
     }
-    let parts = parts(nodes.len());
+    let parts = split_evenly(nodes.len());
     parts
-        .map(|part| Node::Branch(counted(nodes[part].to_vec())))
+        .map(|part| Node::Branch(with_offsets(nodes[part].to_vec())))
         .collect()
 }
 
 /// Splits `length` into as few ranges as possible, of about equal length and none longer than
 /// [`WIDTH`].
-fn parts(length: usize) -> impl Iterator<Item = Range<usize>> {
+fn split_evenly(length: usize) -> impl Iterator<Item = Range<usize>> {
     let count = length.div_ceil(WIDTH);
     (0..count).map(move |part| part * length / count..(part + 1) * length / count)
 }
 
 /// Builds a single root above `nodes`, adding as many levels as needed.
-fn top<T: Clone>(mut nodes: Vec<Node<T>>) -> Node<T> {
+fn build_root<T: Clone>(mut nodes: Vec<Node<T>>) -> Node<T> {
     while nodes.len() > 1 {
         nodes = branches(nodes);
     }
@@ -290,7 +294,7 @@ impl<T> Default for Sequence<T> {
 
 impl<T: Clone> FromIterator<T> for Sequence<T> {
     fn from_iter<I: IntoIterator<Item = T>>(elements: I) -> Self {
-        let root = top(leaves(elements.into_iter()));
+        let root = build_root(leaves(elements.into_iter()));
         let length = root.len();
         Self { root, length }
     }
@@ -385,7 +389,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn it_is_a_list(
+        fn behaves_like_a_vec(
             length in prop_oneof![0..100_u32, 0..4_000_u32],
             changes in vec((any::<u32>(), 0..5_u8, 1..60_usize), 0..60),
         ) {
@@ -396,19 +400,19 @@ mod tests {
                 let before = sequence.clone();
                 let old = model.clone();
                 for _ in 0..times {
-                    let place = number as usize % (model.len() + 1);
+                    let at = number as usize % (model.len() + 1);
                     match kind {
                         0 | 1 => {
-                            model.insert(place, number);
-                            sequence.insert(place, number);
+                            model.insert(at, number);
+                            sequence.insert(at, number);
                         }
-                        2 if place < model.len() => {
-                            model[place] = number;
-                            sequence.set(place, number);
+                        2 if at < model.len() => {
+                            model[at] = number;
+                            sequence.set(at, number);
                         }
-                        _ if place < model.len() => {
-                            model.remove(place);
-                            sequence.remove(place);
+                        _ if at < model.len() => {
+                            model.remove(at);
+                            sequence.remove(at);
                         }
                         _ => {}
                     }
@@ -420,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn it_can_be_emptied_and_filled_again() {
+    fn can_be_emptied_and_refilled() {
         let mut sequence: Sequence<u32> = (0..2_000).collect();
         while !sequence.is_empty() {
             sequence.remove(sequence.len() / 2);

@@ -11,10 +11,10 @@ use super::subset::Subset;
 use super::view::{Eligibility, InstanceView};
 
 /// Longest name (RFC 1035 §2.3.4).
-const NAME_OCTETS_MAX: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 /// Longest tag that a query could name, in bytes (RFC 1035 §2.3.4). The zone suffix makes the real
 /// limit lower still.
-const TAG_OCTETS_MAX: usize = 253;
+const MAX_TAG_BYTES: usize = 253;
 
 /// The view of one service for DNS.
 #[derive(Clone, Debug)]
@@ -40,18 +40,18 @@ impl ServiceView {
 
     /// Returns the instances with this tag (ASCII lower case, dots included), or `None` if no
     /// registered instance has it.
-    pub fn tagged(&self, folded: &[u8]) -> Option<&Subset> {
-        let mut reversed = [0; TAG_OCTETS_MAX];
-        let reversed = reversed.get_mut(..folded.len())?;
-        reversed.copy_from_slice(folded);
+    pub fn tagged(&self, lowercase: &[u8]) -> Option<&Subset> {
+        let mut reversed = [0; MAX_TAG_BYTES];
+        let reversed = reversed.get_mut(..lowercase.len())?;
+        reversed.copy_from_slice(lowercase);
         reversed.reverse();
         self.by_tag.get(&*reversed).map(|subset| &**subset)
     }
 
     /// Returns whether some tag ends in a dot followed by the given lowercase suffix, which makes
     /// the suffix an empty non-terminal below the service.
-    pub fn is_tag_suffix(&self, folded: &[u8]) -> bool {
-        with_reversed_end(folded, |end| {
+    pub fn is_tag_suffix(&self, lowercase: &[u8]) -> bool {
+        with_reversed_suffix(lowercase, |end| {
             let next = self.by_tag.get_next(end);
             next.is_some_and(|(tag, _)| tag.starts_with(end))
         })
@@ -102,11 +102,11 @@ impl ServiceView {
         // With the same sort position and tags, swap the view in place instead of removing and
         // inserting it.
         if let (Some((before, Ok(old))), Some((after, Ok(new)))) = (&old, &new)
-            && old.doubted == new.doubted
+            && old.unreachable == new.unreachable
             && old.compare(new).is_eq()
             && before.tags == after.tags
         {
-            return self.renew(after, new).map(|()| true);
+            return self.update_in_place(after, new).map(|()| true);
         }
         if let Some((service, eligibility)) = old {
             self.remove(service, &eligibility)?;
@@ -118,10 +118,10 @@ impl ServiceView {
     }
 
     /// Replaces an instance's view without changing its position.
-    fn renew(&mut self, service: &Service, view: &Arc<InstanceView>) -> Option<()> {
-        self.all.renew(view)?;
+    fn update_in_place(&mut self, service: &Service, view: &Arc<InstanceView>) -> Option<()> {
+        self.all.update_in_place(view)?;
         for tag in tag_keys(&service.tags) {
-            Arc::make_mut(self.by_tag.get_mut(&tag)?).renew(view)?;
+            Arc::make_mut(self.by_tag.get_mut(&tag)?).update_in_place(view)?;
         }
         Some(())
     }
@@ -156,7 +156,7 @@ impl ServiceView {
 fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
     let mut keys: Vec<Box<[u8]>> = tags
         .iter()
-        .filter(|tag| tag.len() <= TAG_OCTETS_MAX)
+        .filter(|tag| tag.len() <= MAX_TAG_BYTES)
         .map(|tag| tag.bytes().rev().map(|o| o.to_ascii_lowercase()).collect())
         .collect();
     keys.sort_unstable();
@@ -166,13 +166,16 @@ fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
 
 /// Calls the predicate with the reversed bytes of a dot followed by the given suffix. Returns
 /// `false` if that is longer than any name. Does not allocate.
-pub(super) fn with_reversed_end(folded: &[u8], found: impl FnOnce(&[u8]) -> bool) -> bool {
-    let mut reversed = [b'.'; NAME_OCTETS_MAX];
-    let Some(end) = reversed.get_mut(..=folded.len()) else {
+pub(super) fn with_reversed_suffix(
+    lowercase: &[u8],
+    predicate: impl FnOnce(&[u8]) -> bool,
+) -> bool {
+    let mut reversed = [b'.'; MAX_NAME_BYTES];
+    let Some(end) = reversed.get_mut(..=lowercase.len()) else {
         return false;
     };
-    for (to, from) in end.iter_mut().zip(folded.iter().rev()) {
+    for (to, from) in end.iter_mut().zip(lowercase.iter().rev()) {
         *to = *from;
     }
-    found(end)
+    predicate(end)
 }

@@ -4,7 +4,9 @@
 //! sizes. The constants were measured with 50,000 entries of each kind, and cover an entry's share
 //! of tables, lists and DNS views.
 
-use herald_types::{Address, Check, CheckDefinition, Meta, Node, Rest, Service, ServiceName};
+use herald_types::{
+    Address, Check, CheckDefinition, Meta, Node, PassthroughFields, Service, ServiceName,
+};
 
 use super::operation::Registration;
 
@@ -21,12 +23,12 @@ const TAG: u64 = 500;
 /// Bytes of overhead for a key-value pair or a tagged address.
 const PAIR: u64 = 64;
 /// Bytes of an instance's entry in the list of one of its tags.
-const TAG_PLACE: u64 = 32;
+const TAG_MEMBERSHIP: u64 = 32;
 
 impl Registration {
     /// Returns the most bytes that this registration can add to
-    /// [`Catalog::octets`](super::Catalog::octets).
-    pub fn octets(&self) -> u64 {
+    /// [`Catalog::bytes`](super::Catalog::bytes).
+    pub fn bytes(&self) -> u64 {
         let service = self.service.as_ref().map_or(0, of_only_instance);
         let checks = self.checks.iter().map(of_check);
         of_node(&self.node) + service + checks.sum::<u64>()
@@ -63,8 +65,8 @@ pub(super) fn of_instance(service: &Service) -> u64 {
         + len(service.id.as_str())
         + of_address(&service.address)
         + of_meta(&service.meta)
-        + of_rest(service.rest.as_ref())
-        + TAG_PLACE * count(service.tags.len())
+        + of_passthrough(service.passthrough.as_ref())
+        + TAG_MEMBERSHIP * count(service.tags.len())
         + tagged.sum::<u64>()
 }
 
@@ -75,7 +77,7 @@ pub(super) fn of_check(check: &Check) -> u64 {
         + len(&check.name)
         + len(&check.notes)
         + len(&check.output)
-        + of_rest(check.rest.as_ref())
+        + of_passthrough(check.passthrough.as_ref())
         + check.definition.as_deref().map_or(0, of_definition)
 }
 
@@ -108,8 +110,8 @@ fn of_meta(meta: &Meta) -> u64 {
     pairs.map(|(key, value)| PAIR + len(key) + len(value)).sum()
 }
 
-fn of_rest(rest: Option<&Rest>) -> u64 {
-    rest.map_or(0, |rest| count(rest.octets().len()))
+fn of_passthrough(rest: Option<&PassthroughFields>) -> u64 {
+    rest.map_or(0, |rest| count(rest.as_bytes().len()))
 }
 
 fn len(text: &str) -> u64 {

@@ -23,7 +23,7 @@ impl<V> Slot<V> {
     /// Records that a query was answered from this slot. Writes only if the flag is clear, so that
     /// workers sharing the slot do not contend for its cache line.
     pub fn mark_used(&self) {
-        mark(&self.used);
+        set_flag(&self.used);
     }
 
     /// Returns whether the slot was used since the last call, and clears the flag.
@@ -37,7 +37,7 @@ impl<V> Slot<V> {
     }
 }
 
-pub(super) fn mark(used: &AtomicBool) {
+pub(super) fn set_flag(used: &AtomicBool) {
     if !used.load(Ordering::Relaxed) {
         used.store(true, Ordering::Relaxed);
     }

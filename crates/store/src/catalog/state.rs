@@ -17,25 +17,25 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use herald_types::{
-    CheckId, Index, Node, NodeId, NodeName, Rest, SERF_HEALTH, Service, ServiceId, ServiceName,
-    Status,
+    CheckId, Index, Node, NodeId, NodeName, PassthroughFields, SERF_HEALTH, Service, ServiceId,
+    ServiceName, Status,
 };
 
 use super::instance::{CheckEntry, CheckSummary, Instance};
-use super::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset, first};
+use super::keyed::{AddressEntry, ByCheckId, ById, ByNodeAndId, Multiset, lower_bound};
 use super::keys::WatchKey;
 use super::operation::{Deregistration, Registration};
 use super::service_view::ServiceView;
 use super::size;
 use super::slot::Slot;
-use super::tally::Tally;
+use super::totals::Totals;
 use super::view::{Eligibility, Exclusion, NodeView, instance_view};
 
 /// The catalog at one log index.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    pub(super) tables: Tables,
-    pub(super) tally: Tally,
+    pub(super) indexes: TableIndexes,
+    pub(super) totals: Totals,
     pub(super) nodes: OrdMap<NodeName, Arc<NodeEntry>>,
     pub(super) ids: OrdMap<NodeId, NodeName>,
     pub(super) services: OrdMap<ServiceName, Arc<ServiceEntry>>,
@@ -52,7 +52,7 @@ pub struct Catalog {
 
 /// The last-change indexes of whole tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tables {
+pub(super) struct TableIndexes {
     pub(super) nodes: Index,
     pub(super) services: Index,
     pub(super) checks: Index,
@@ -81,10 +81,10 @@ pub struct NodeEntry {
     /// The node's own checks.
     pub(super) own_checks: OrdSet<ByCheckId>,
     /// The combined status of the node's own checks.
-    pub(super) standing: CheckSummary,
+    pub(super) check_summary: CheckSummary,
     /// Whether the node's agent is unreachable although gossip has not declared it dead. Its
     /// instances are only returned if a service has no others.
-    pub doubted: bool,
+    pub unreachable: bool,
     pub(super) view: Arc<NodeView>,
     pub(super) slot: Arc<Slot<NodeView>>,
 }
@@ -92,7 +92,7 @@ pub struct NodeEntry {
 impl NodeEntry {
     /// Estimates the bytes of the node itself, or of one service or check on it. Returns 0 for a
     /// missing entry.
-    pub fn octets_of(&self, entry: &Deregistration) -> u64 {
+    pub fn entry_bytes(&self, entry: &Deregistration) -> u64 {
         let with_tags = |instance: &Arc<Instance>| {
             let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
             size::of_instance(&instance.service) + tags.sum::<u64>()
@@ -140,8 +140,8 @@ impl NodeEntry {
             instances: OrdSet::new(),
             checks: OrdSet::new(),
             own_checks: OrdSet::new(),
-            standing: CheckSummary::GOOD,
-            doubted: false,
+            check_summary: CheckSummary::PASSING,
+            unreachable: false,
             slot,
         }
     }
@@ -177,13 +177,13 @@ impl NodeEntry {
         health.is_some_and(|entry| entry.check.status == Status::Critical)
     }
     /// Returns the node check that best explains why the node is not passing.
-    pub fn fault(&self) -> Option<&CheckEntry> {
+    pub fn worst_check(&self) -> Option<&CheckEntry> {
         CheckEntry::worst(self.node_checks())
     }
     /// Returns the check that best explains why an instance is not passing: the node's, unless one
     /// of its own is worse.
-    pub fn fault_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
-        let both = [CheckEntry::worst(&instance.checks), self.fault()];
+    pub fn worst_check_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
+        let both = [CheckEntry::worst(&instance.checks), self.worst_check()];
         both.into_iter().flatten().max_by_key(|it| it.check.status)
     }
     /// Returns the check with this ID.
@@ -200,7 +200,7 @@ pub struct ServiceEntry {
     pub(super) instances_index: Index,
     pub(super) checks_index: Index,
     pub(super) health_index: Index,
-    pub(super) instances: OrdSet<ByOwner>,
+    pub(super) instances: OrdSet<ByNodeAndId>,
     /// Tags as registered, with the number of instances that have each.
     pub(super) tags: Multiset<Arc<str>>,
     pub(super) slot: Arc<Slot<ServiceView>>,
@@ -221,44 +221,44 @@ impl ServiceEntry {
     }
 
     /// Builds the service's DNS view. `node` looks up the node of an instance.
-    pub(super) fn view<'a>(
+    pub(super) fn build_view<'a>(
         &self,
         node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
     ) -> ServiceView {
         // An instance always has a node: see `edit`.
-        let part = |it: &Instance| Some(eligibility(node(&it.node)?, it));
-        let parts = self
+        let eligibility_of = |it: &Instance| Some(eligibility(node(&it.node)?, it));
+        let members = self
             .instances()
-            .filter_map(|it| Some((&*it.service, part(it)?)));
-        ServiceView::build(&self.name, self.len(), parts)
+            .filter_map(|it| Some((&*it.service, eligibility_of(it)?)));
+        ServiceView::build(&self.name, self.len(), members)
     }
 
     /// Deduplicates the name and tags of `service` against those already stored, to save memory.
-    pub(super) fn share_parts(&self, service: &mut Service) {
-        let neighbour = self.instances.get_max();
-        self.share_with(neighbour.map(|ByOwner(neighbour)| neighbour), service);
+    pub(super) fn intern(&self, service: &mut Service) {
+        let sibling = self.instances.get_max();
+        self.intern_with(sibling.map(|ByNodeAndId(sibling)| sibling), service);
     }
 
     /// Shares the name and tags of `service` with this entry, or the whole tag list with the given
     /// instance if the lists are equal.
-    pub(super) fn share_with(&self, neighbour: Option<&Arc<Instance>>, service: &mut Service) {
+    pub(super) fn intern_with(&self, sibling: Option<&Arc<Instance>>, service: &mut Service) {
         if self.name.same_spelling(&service.name) {
             service.name = self.name.clone();
         }
-        let known = neighbour.and_then(|neighbour| neighbour.service.rest.as_ref());
-        Rest::share(&mut service.rest, known);
-        let neighbour = neighbour.filter(|neighbour| neighbour.service.tags == service.tags);
-        if let Some(neighbour) = neighbour {
-            service.tags = Arc::clone(&neighbour.service.tags);
+        let known = sibling.and_then(|sibling| sibling.service.passthrough.as_ref());
+        PassthroughFields::share(&mut service.passthrough, known);
+        let sibling = sibling.filter(|sibling| sibling.service.tags == service.tags);
+        if let Some(sibling) = sibling {
+            service.tags = Arc::clone(&sibling.service.tags);
         } else {
-            let held = |tag: &Arc<str>| Arc::clone(self.tags.held(tag).unwrap_or(tag));
-            service.tags = service.tags.iter().map(held).collect();
+            let intern = |tag: &Arc<str>| Arc::clone(self.tags.get_key(tag).unwrap_or(tag));
+            service.tags = service.tags.iter().map(intern).collect();
         }
     }
 
     /// Iterates over the instances, ordered by node name and then ID.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
-        self.instances.iter().map(|ByOwner(instance)| instance)
+        self.instances.iter().map(|ByNodeAndId(instance)| instance)
     }
     /// Returns the number of instances.
     pub fn len(&self) -> usize {
@@ -279,7 +279,7 @@ impl Catalog {
     /// service, this is the last index at which any service was removed (the extinction index), or
     /// that of the services table if none ever was. The same applies to nodes.
     pub fn index_of(&self, key: &WatchKey) -> Index {
-        let tables = &self.tables;
+        let tables = &self.indexes;
         let index = match key {
             WatchKey::Nodes => tables.nodes,
             WatchKey::Services => tables.services,
@@ -326,15 +326,15 @@ impl Catalog {
     /// Clients that watch this list compare it with the previous one, and would miss a new instance
     /// with the same tags as the others. The change count is encoded as a mixed-radix number: each
     /// service is one digit, whose radix is its number of tags and whose value is the rotation.
-    pub fn turned<K, T>(
+    pub fn rotate_tags<K, T>(
         &self,
         services: impl Iterator<Item = (K, Vec<T>)>,
     ) -> impl Iterator<Item = (K, Vec<T>)> {
-        let mut number = self.tables.instance_changes;
+        let mut number = self.indexes.instance_changes;
         services.map(move |(name, mut tags)| {
             let digits = tags.len().max(1) as u64;
-            let places = usize::try_from(number % digits).unwrap_or_default();
-            tags.rotate_left(places);
+            let shift = usize::try_from(number % digits).unwrap_or_default();
+            tags.rotate_left(shift);
             number /= digits;
             (name, tags)
         })
@@ -360,11 +360,11 @@ impl Catalog {
     /// at that address. Tagged addresses are not searched, and an IPv4-mapped address counts as
     /// IPv4.
     pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
-        let node = self.node_addresses.get_next(&first(ip));
+        let node = self.node_addresses.get_next(&lower_bound(ip));
         if let Some(name) = node.and_then(|entry| entry.owner_of(ip)) {
             return Some(AddressOwner::Node(name.clone()));
         }
-        let service = self.service_addresses.at_or_after(&first(ip))?;
+        let service = self.service_addresses.at_or_after(&lower_bound(ip))?;
         let name = service.owner_of(ip)?;
         Some(AddressOwner::Service(name.clone()))
     }
@@ -381,43 +381,44 @@ impl Catalog {
 
     /// Returns the number of service instances.
     pub fn instance_count(&self) -> u64 {
-        self.tally.instances
+        self.totals.instances
     }
 
     /// Returns the estimated memory of all entries, in bytes. It is the same on all servers that
     /// have applied the same log.
-    pub fn octets(&self) -> u64 {
-        self.tally.octets
+    pub fn bytes(&self) -> u64 {
+        self.totals.bytes
     }
 
     /// Returns the number of nodes marked unreachable.
-    pub fn doubted_count(&self) -> u64 {
-        self.tally.doubted
+    pub fn unreachable_count(&self) -> u64 {
+        self.totals.unreachable
     }
 
     /// Returns the number of checks with this status.
     pub fn check_count(&self, status: Status) -> u64 {
         match status {
-            Status::Passing => self.tally.passing,
-            Status::Warning => self.tally.warning,
-            Status::Critical => self.tally.critical,
+            Status::Passing => self.totals.passing,
+            Status::Warning => self.totals.warning,
+            Status::Critical => self.totals.critical,
         }
     }
 
     fn node_index(&self, name: &NodeName, index: impl Fn(&NodeEntry) -> Index) -> Index {
-        let gone = match self.tables.node_extinction {
-            Index::ZERO => self.tables.nodes,
+        let if_missing = match self.indexes.node_extinction {
+            Index::ZERO => self.indexes.nodes,
             extinction => extinction,
         };
-        self.node(name).map_or(gone, |node| index(node))
+        self.node(name).map_or(if_missing, |node| index(node))
     }
 
     fn service_index(&self, name: &ServiceName, index: impl Fn(&ServiceEntry) -> Index) -> Index {
-        let gone = match self.tables.service_extinction {
-            Index::ZERO => self.tables.services,
+        let if_missing = match self.indexes.service_extinction {
+            Index::ZERO => self.indexes.services,
             extinction => extinction,
         };
-        self.service(name).map_or(gone, |service| index(service))
+        self.service(name)
+            .map_or(if_missing, |service| index(service))
     }
 }
 
@@ -435,11 +436,13 @@ pub enum AddressOwner {
 /// # Errors
 /// The reason why the instance is excluded from answers.
 pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
-    let standing = node.standing.and(CheckSummary::of(&instance.checks));
-    match standing.worst {
-        _ if standing.maintenance => Err(Exclusion::Maintenance),
+    let summary = node
+        .check_summary
+        .combine(CheckSummary::from_checks(&instance.checks));
+    match summary.worst {
+        _ if summary.maintenance => Err(Exclusion::Maintenance),
         Status::Critical => Err(Exclusion::Critical),
-        Status::Passing => instance_view(&node.view, node.doubted, &instance.service, false),
-        Status::Warning => instance_view(&node.view, node.doubted, &instance.service, true),
+        Status::Passing => instance_view(&node.view, node.unreachable, &instance.service, false),
+        Status::Warning => instance_view(&node.view, node.unreachable, &instance.service, true),
     }
 }

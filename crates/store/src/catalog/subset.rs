@@ -2,7 +2,7 @@
 //!
 //! **Invariant**: instances on unreachable nodes are only returned if no other instance can answer.
 //!
-//! **Invariant**: `counts`, `repeats` and `dual` always match what a scan of `instances` would
+//! **Invariant**: `counts`, `repeats` and `dual_stack` always match what a scan of `instances` would
 //! find. They are updated incrementally, so that one change among 10,000 instances stays cheap.
 
 use std::net::Ipv6Addr;
@@ -18,9 +18,9 @@ use super::view::{Eligibility, Exclusion, Family, InstanceView};
 /// The instances that one DNS name selects.
 #[derive(Clone, Debug, Default)]
 pub struct Subset {
-    trusted: Eligible,
+    reachable: Eligible,
     /// Instances on unreachable nodes, or `None` if there are none.
-    doubted: Option<Box<Eligible>>,
+    unreachable: Option<Box<Eligible>>,
     /// The number of instances excluded because a check is critical.
     pub critical: usize,
     /// The number of instances excluded because they or their node are in maintenance. These are
@@ -40,36 +40,38 @@ pub struct Eligible {
     /// Per family, the number of members that repeat the address of an earlier member.
     repeats: [usize; 4],
     /// Counts the members of `Family::Both` by IPv6 address, which they are not sorted by.
-    dual: OrdMap<Ipv6Addr, u32>,
+    dual_stack: OrdMap<Ipv6Addr, u32>,
 }
 
 impl Subset {
     /// Returns all eligible instances if none is on an unreachable node, which is nearly always so.
     #[inline]
-    pub fn undoubted(&self) -> Option<&Eligible> {
-        self.doubted.is_none().then_some(&self.trusted)
+    pub fn if_all_reachable(&self) -> Option<&Eligible> {
+        self.unreachable.is_none().then_some(&self.reachable)
     }
 
     /// Returns the instances on reachable nodes, or the unreachable ones if only those satisfy the
     /// predicate.
-    pub fn eligible_to(&self, answer: impl Fn(&Eligible) -> bool) -> &Eligible {
-        match &self.doubted {
-            Some(doubted) if !answer(&self.trusted) && answer(doubted) => doubted,
-            _ => &self.trusted,
+    pub fn eligible_for(&self, can_answer: impl Fn(&Eligible) -> bool) -> &Eligible {
+        match &self.unreachable {
+            Some(unreachable) if !can_answer(&self.reachable) && can_answer(unreachable) => {
+                unreachable
+            }
+            _ => &self.reachable,
         }
     }
 
     /// Returns the instances for any query type. With `only_passing`, instances with a warning do
     /// not count.
     pub fn eligible(&self, only_passing: bool) -> &Eligible {
-        self.eligible_to(|group| group.has(|view| !(only_passing && view.warning)))
+        self.eligible_for(|group| group.has(|view| !(only_passing && view.warning)))
     }
 
     /// Returns whether any eligible instance satisfies `matches`, including those on unreachable
     /// nodes.
     pub fn has(&self, matches: impl Fn(&InstanceView) -> bool) -> bool {
-        let doubted = self.doubted.as_ref();
-        self.trusted.has(&matches) || doubted.is_some_and(|group| group.has(&matches))
+        let unreachable = self.unreachable.as_ref();
+        self.reachable.has(&matches) || unreachable.is_some_and(|group| group.has(&matches))
     }
 
     /// Returns the number of instances that are excluded from answers.
@@ -79,34 +81,35 @@ impl Subset {
 
     /// Returns the number of all instances, eligible or not.
     pub fn registered(&self) -> usize {
-        let doubted = self
-            .doubted
+        let unreachable = self
+            .unreachable
             .as_ref()
             .map_or(0, |group| group.instances.len());
-        self.trusted.instances.len() + doubted + self.excluded()
+        self.reachable.instances.len() + unreachable + self.excluded()
     }
 
     /// Builds a subset from its members, in any order.
     pub(super) fn build(members: Vec<Eligibility>) -> Self {
         let mut subset = Self::default();
-        let (mut trusted, mut doubted) = (Vec::with_capacity(members.len()), Vec::new());
+        let (mut reachable, mut unreachable) = (Vec::with_capacity(members.len()), Vec::new());
         for member in members {
             match member {
-                Ok(view) if view.doubted => doubted.push(view),
-                Ok(view) => trusted.push(view),
+                Ok(view) if view.unreachable => unreachable.push(view),
+                Ok(view) => reachable.push(view),
                 Err(exclusion) => *subset.count_of(exclusion) += 1,
             }
         }
-        subset.trusted = Eligible::build(trusted);
-        subset.doubted = (!doubted.is_empty()).then(|| Box::new(Eligible::build(doubted)));
+        subset.reachable = Eligible::build(reachable);
+        subset.unreachable =
+            (!unreachable.is_empty()).then(|| Box::new(Eligible::build(unreachable)));
         subset
     }
 
     /// Adds a member.
     pub(super) fn insert(&mut self, member: Eligibility) {
         match member {
-            Ok(view) if view.doubted => self.doubted.get_or_insert_default().insert(view),
-            Ok(view) => self.trusted.insert(view),
+            Ok(view) if view.unreachable => self.unreachable.get_or_insert_default().insert(view),
+            Ok(view) => self.reachable.insert(view),
             Err(exclusion) => *self.count_of(exclusion) += 1,
         }
     }
@@ -116,7 +119,7 @@ impl Subset {
         match member {
             Ok(view) => {
                 self.group_of(view)?.remove(view)?;
-                self.doubted.take_if(|group| group.instances.is_empty());
+                self.unreachable.take_if(|group| group.instances.is_empty());
             }
             Err(exclusion) => {
                 let count = self.count_of(*exclusion);
@@ -127,15 +130,15 @@ impl Subset {
     }
 
     /// Replaces the member with the same sort position. Returns `None` if there is none.
-    pub(super) fn renew(&mut self, view: &Arc<InstanceView>) -> Option<()> {
-        self.group_of(view)?.renew(view)
+    pub(super) fn update_in_place(&mut self, view: &Arc<InstanceView>) -> Option<()> {
+        self.group_of(view)?.update_in_place(view)
     }
 
     fn group_of(&mut self, view: &InstanceView) -> Option<&mut Eligible> {
-        if view.doubted {
-            self.doubted.as_deref_mut()
+        if view.unreachable {
+            self.unreachable.as_deref_mut()
         } else {
-            Some(&mut self.trusted)
+            Some(&mut self.reachable)
         }
     }
 
@@ -157,7 +160,7 @@ impl Eligible {
     /// Returns the positions of the instances of one family that are passing (`false`) or warning
     /// (`true`).
     pub fn range(&self, family: Family, warning: bool) -> Range<usize> {
-        let group = group(family, warning);
+        let group = group_index(family, warning);
         let mut counts = self.counts.iter();
         let start = counts.by_ref().take(group).sum();
         start..start + counts.next().copied().unwrap_or(0)
@@ -173,9 +176,9 @@ impl Eligible {
     pub fn duplicates(&self) -> usize {
         let both = self.range_of(Family::Both).len();
         let single = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
-        let across = if single > 0 { both } else { 0 };
+        let cross_family = if single > 0 { both } else { 0 };
         let repeats: usize = self.repeats.iter().sum();
-        repeats + (both - self.dual.len()) + across
+        repeats + (both - self.dual_stack.len()) + cross_family
     }
 
     /// Returns whether any instance satisfies `matches`.
@@ -187,7 +190,7 @@ impl Eligible {
         let mut group = Self::default();
         views.sort_unstable_by(|left, right| left.compare(right));
         for view in &views {
-            group.count(view);
+            group.add_to_counts(view);
         }
         group.instances = views.into_iter().collect();
         for family in [Family::V4, Family::Both, Family::V6, Family::Host] {
@@ -197,23 +200,23 @@ impl Eligible {
     }
 
     fn insert(&mut self, view: Arc<InstanceView>) {
-        let place = self.search(&view).unwrap_or_else(|place| place);
-        self.repeats[view.family() as usize] += usize::from(self.has_address(&view, place));
-        self.count(&view);
-        self.instances.insert(place, view);
+        let position = self.search(&view).unwrap_or_else(|position| position);
+        self.repeats[view.family() as usize] += usize::from(self.has_address(&view, position));
+        self.add_to_counts(&view);
+        self.instances.insert(position, view);
     }
 
     fn remove(&mut self, view: &Arc<InstanceView>) -> Option<()> {
-        let place = self.search(view).ok()?;
-        self.instances.remove(place);
-        self.discount(view);
-        self.repeats[view.family() as usize] -= usize::from(self.has_address(view, place));
+        let position = self.search(view).ok()?;
+        self.instances.remove(position);
+        self.remove_from_counts(view);
+        self.repeats[view.family() as usize] -= usize::from(self.has_address(view, position));
         Some(())
     }
 
-    fn renew(&mut self, view: &Arc<InstanceView>) -> Option<()> {
-        let place = self.search(view).ok()?;
-        self.instances.set(place, Arc::clone(view));
+    fn update_in_place(&mut self, view: &Arc<InstanceView>) -> Option<()> {
+        let position = self.search(view).ok()?;
+        self.instances.set(position, Arc::clone(view));
         Some(())
     }
 
@@ -223,34 +226,40 @@ impl Eligible {
 
     fn search(&self, view: &InstanceView) -> Result<usize, usize> {
         let range = self.range(view.family(), view.warning);
-        let place = self.partition(range.clone(), |other| other.compare(view).is_lt());
-        let found = range.contains(&place)
+        let position = self.partition_point(range.clone(), |other| other.compare(view).is_lt());
+        let found = range.contains(&position)
             && self
                 .instances
-                .get(place)
+                .get(position)
                 .is_some_and(|other| other.compare(view).is_eq());
-        if found { Ok(place) } else { Err(place) }
+        if found { Ok(position) } else { Err(position) }
     }
 
     /// Returns whether a member of the same family has the address of `view`, given where `view`
     /// sorts. Such a member is either adjacent or in the family's range for the other warning
     /// state.
-    fn has_address(&self, view: &InstanceView, place: usize) -> bool {
-        let has = |range: &Range<usize>, place: usize| {
-            let member = self.instances.get(place);
-            range.contains(&place) && member.is_some_and(|m| m.compare_record(view).is_eq())
+    fn has_address(&self, view: &InstanceView, position: usize) -> bool {
+        let has = |range: &Range<usize>, position: usize| {
+            let member = self.instances.get(position);
+            range.contains(&position) && member.is_some_and(|m| m.compare_record(view).is_eq())
         };
         let own = self.range(view.family(), view.warning);
-        let beside = place.checked_sub(1).is_some_and(|before| has(&own, before));
-        beside || has(&own, place) || {
+        let adjacent = position
+            .checked_sub(1)
+            .is_some_and(|before| has(&own, before));
+        adjacent || has(&own, position) || {
             let other = self.range(view.family(), !view.warning);
             let before = |member: &InstanceView| member.compare_record(view).is_lt();
-            has(&other, self.partition(other.clone(), before))
+            has(&other, self.partition_point(other.clone(), before))
         }
     }
 
     /// Returns the first position in `range` for which `before` is false.
-    fn partition(&self, range: Range<usize>, before: impl Fn(&InstanceView) -> bool) -> usize {
+    fn partition_point(
+        &self,
+        range: Range<usize>,
+        before: impl Fn(&InstanceView) -> bool,
+    ) -> usize {
         let Range { mut start, mut end } = range;
         while start < end {
             let middle = start.midpoint(end);
@@ -268,7 +277,7 @@ impl Eligible {
     fn count_repeats(&self, family: Family) -> usize {
         let in_range = |warning| {
             let range = self.range(family, warning);
-            range.filter_map(|place| self.instances.get(place))
+            range.filter_map(|position| self.instances.get(position))
         };
         in_range(false)
             .merge_by(in_range(true), |left, right| {
@@ -279,26 +288,26 @@ impl Eligible {
             .count()
     }
 
-    fn count(&mut self, view: &InstanceView) {
-        self.counts[group(view.family(), view.warning)] += 1;
+    fn add_to_counts(&mut self, view: &InstanceView) {
+        self.counts[group_index(view.family(), view.warning)] += 1;
         if let (Family::Both, Some(v6)) = (view.family(), view.v6) {
-            *self.dual.entry(v6).or_insert(0) += 1;
+            *self.dual_stack.entry(v6).or_insert(0) += 1;
         }
     }
 
-    fn discount(&mut self, view: &InstanceView) {
-        self.counts[group(view.family(), view.warning)] -= 1;
+    fn remove_from_counts(&mut self, view: &InstanceView) {
+        self.counts[group_index(view.family(), view.warning)] -= 1;
         let (Family::Both, Some(v6)) = (view.family(), view.v6) else {
             return;
         };
-        match self.dual.get_mut(&v6) {
+        match self.dual_stack.get_mut(&v6) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.dual.remove(&v6)),
+            _ => drop(self.dual_stack.remove(&v6)),
         }
     }
 }
 
 /// Returns the rank, 0 to 7, of a family and warning state in the order of instances.
-fn group(family: Family, warning: bool) -> usize {
+fn group_index(family: Family, warning: bool) -> usize {
     2 * family as usize + usize::from(warning)
 }

@@ -22,7 +22,7 @@ pub(crate) enum Transition {
     /// A check of this node, or of this instance on it.
     Check(NodeName, Option<Arc<Service>>, Versions<CheckEntry>),
     /// The node's unreachable mark was set or cleared.
-    Doubt(NodeName, bool),
+    Unreachable(NodeName, bool),
 }
 
 impl<T> Versions<T> {
@@ -34,7 +34,7 @@ impl<T> Versions<T> {
     }
 
     /// Returns the version after the change, or the one before it for a removal.
-    pub(crate) fn newest(&self) -> Option<&T> {
+    pub(crate) fn latest(&self) -> Option<&T> {
         self.after.as_deref().or(self.before.as_deref())
     }
 }

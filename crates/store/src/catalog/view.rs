@@ -78,8 +78,8 @@ pub struct InstanceView {
     pub weight: u16,
     /// Whether any check of the instance or its node has a warning.
     pub warning: bool,
-    /// Whether its node is marked unreachable: see [`super::NodeEntry::doubted`].
-    pub doubted: bool,
+    /// Whether its node is marked unreachable: see [`super::NodeEntry::unreachable`].
+    pub unreachable: bool,
 }
 
 /// Why a registered instance is excluded from answers.
@@ -131,7 +131,7 @@ impl InstanceView {
     ///
     /// # Errors
     /// [`Exclusion::Unencodable`].
-    pub fn selected(node: &Node, service: &Service, warns: bool) -> Eligibility {
+    pub fn for_prepared_query(node: &Node, service: &Service, warns: bool) -> Eligibility {
         let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, warns)?;
         if let Some(view) = Arc::get_mut(&mut view) {
             view.warning = false;
@@ -172,7 +172,7 @@ impl InstanceView {
     pub(super) fn compare_address(&self, other: &Self) -> Ordering {
         let by_ip = (self.v4, self.v6).cmp(&(other.v4, other.v6));
         by_ip.then_with(|| match self.family() {
-            Family::Host => folded(self.host()).cmp(folded(other.host())),
+            Family::Host => lowercase_bytes(self.host()).cmp(lowercase_bytes(other.host())),
             Family::V4 | Family::Both | Family::V6 => Ordering::Equal,
         })
     }
@@ -202,13 +202,13 @@ impl InstanceView {
             && self.tags == other.tags
             && (self.v4, self.v6, &self.target) == (other.v4, other.v6, &other.target)
             && (self.port, self.weight) == (other.port, other.weight)
-            && (self.warning, self.doubted) == (other.warning, other.doubted)
+            && (self.warning, self.unreachable) == (other.warning, other.unreachable)
     }
 }
 
-fn folded(host: Option<&[u8]>) -> impl Iterator<Item = u8> {
-    let octets = host.unwrap_or_default().iter();
-    octets.map(u8::to_ascii_lowercase)
+fn lowercase_bytes(host: Option<&[u8]>) -> impl Iterator<Item = u8> {
+    let bytes = host.unwrap_or_default().iter();
+    bytes.map(u8::to_ascii_lowercase)
 }
 
 /// The addresses of a node or service for each query type.
@@ -250,7 +250,7 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
 /// Builds the view of an instance that has no critical check.
 pub(super) fn instance_view(
     node: &Arc<NodeView>,
-    doubted: bool,
+    unreachable: bool,
     service: &Service,
     warning: bool,
 ) -> Eligibility {
@@ -280,7 +280,7 @@ pub(super) fn instance_view(
             service.weights.passing
         },
         warning,
-        doubted,
+        unreachable,
         node: Arc::clone(node),
     };
     let without_labels = view.target == Target::Node && node.labels.is_none();

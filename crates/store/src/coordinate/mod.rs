@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use herald_types::{Coordinate, NodeName};
 
-use super::catalog::snapshot::NodeAnnex;
+use super::catalog::snapshot::NodeExtension;
 use super::catalog::{Catalog, NodeEvent};
-use super::change::{At, Names};
+use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{Row, Table, Value};
 
@@ -14,95 +14,109 @@ use super::table::{Row, Table, Value};
 pub(super) const KIND: u16 = 3;
 
 /// Coordinates by lowercase node name.
-pub type Coordinates = Table<KIND, Location>;
+pub type Coordinates = Table<KIND, NodeCoordinate>;
 
 /// A node and its network coordinate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Location {
+pub struct NodeCoordinate {
     /// The node.
     pub node: NodeName,
     /// Its coordinate. Stored as received; applying a command never computes with it.
     pub coordinate: Coordinate,
 }
 
-impl Value for Location {}
+impl Value for NodeCoordinate {}
 
 impl super::State {
     /// Returns a function that estimates the round-trip time from `origin` to a node.
-    pub fn round_trips(&self, origin: &NodeName) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
-        let place = |node: &NodeName| Some(self.coordinates.of(node)?.value.coordinate);
-        let origin = place(origin)?;
-        Some(move |node: &NodeName| Some(origin.distance(&place(node)?)))
+    pub fn rtt_estimator(
+        &self,
+        origin: &NodeName,
+    ) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
+        let coordinate_of =
+            |node: &NodeName| Some(self.coordinates.for_node(node)?.value.coordinate);
+        let origin = coordinate_of(origin)?;
+        Some(move |node: &NodeName| Some(origin.distance(&coordinate_of(node)?)))
     }
 }
 
 impl Coordinates {
     /// Returns the coordinate of a node.
-    pub fn of(&self, node: &NodeName) -> Option<&Row<Location>> {
+    pub fn for_node(&self, node: &NodeName) -> Option<&Row<NodeCoordinate>> {
         self.get(&key(node))
     }
 
     /// Returns the scope of one node's coordinate, for a blocking query.
-    pub fn scope_of(node: &NodeName) -> Names {
-        Self::one(&key(node))
+    pub fn scope_of(node: &NodeName) -> NameScope {
+        Self::name_scope(&key(node))
     }
 
-    pub(super) fn apply(&mut self, locations: Vec<Location>, catalog: &Catalog, at: &mut At<'_>) {
-        for Location { node, coordinate } in locations {
-            let is_known = self
-                .of(&node)
+    pub(super) fn apply(
+        &mut self,
+        locations: Vec<NodeCoordinate>,
+        catalog: &Catalog,
+        ctx: &mut ApplyContext<'_>,
+    ) {
+        for NodeCoordinate { node, coordinate } in locations {
+            let is_unchanged = self
+                .for_node(&node)
                 .is_some_and(|row| row.value.coordinate == coordinate);
             // The node may have been removed while its coordinate was in flight.
             if let Some(entry) = catalog.node(&node)
-                && !is_known
+                && !is_unchanged
             {
-                self.locate(entry.node.name.clone(), coordinate, at);
+                self.set_coordinate(entry.node.name.clone(), coordinate, ctx);
             }
         }
     }
 
-    pub(super) fn react(&mut self, event: &NodeEvent, at: &mut At<'_>) {
+    pub(super) fn react(&mut self, event: &NodeEvent, ctx: &mut ApplyContext<'_>) {
         match event {
-            NodeEvent::Removed(node) => self.remove(&key(node), at),
+            NodeEvent::Removed(node) => self.remove(&key(node), ctx),
             NodeEvent::Renamed { from, to } => {
-                if let Some(row) = self.of(from) {
-                    self.locate(to.clone(), row.value.coordinate, at);
+                if let Some(row) = self.for_node(from) {
+                    self.set_coordinate(to.clone(), row.value.coordinate, ctx);
                 }
                 // A change of letter case keeps the same key, which must not be removed.
                 if from != to {
-                    self.remove(&key(from), at);
+                    self.remove(&key(from), ctx);
                 }
             }
             NodeEvent::CheckLost(..) => {}
         }
     }
 
-    fn locate(&mut self, node: NodeName, coordinate: Coordinate, at: &mut At<'_>) {
-        self.put(&key(&node), Location { node, coordinate }, at);
+    fn set_coordinate(
+        &mut self,
+        node: NodeName,
+        coordinate: Coordinate,
+        ctx: &mut ApplyContext<'_>,
+    ) {
+        self.put(&key(&node), NodeCoordinate { node, coordinate }, ctx);
     }
 }
 
 /// Snapshots store coordinates with their nodes, as they did before this table existed, so that
 /// earlier builds can read a snapshot during an upgrade.
-impl NodeAnnex for Coordinates {
-    fn put_head(&self, fields: &mut Record<'_>) {
-        fields.required(&(self.changed, self.removed));
+impl NodeExtension for Coordinates {
+    fn encode_header(&self, fields: &mut Record<'_>) {
+        fields.required(&(self.last_change, self.last_pruned));
     }
 
-    fn take_head(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
-        (self.changed, self.removed) = fields.required()?;
+    fn decode_header(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
+        (self.last_change, self.last_pruned) = fields.required()?;
         Ok(())
     }
 
-    fn put_row(&self, node: &NodeName, fields: &mut Record<'_>) {
-        let row = self.of(node);
+    fn encode_row(&self, node: &NodeName, fields: &mut Record<'_>) {
+        let row = self.for_node(node);
         fields.field(&row.map(|row| (row.value.coordinate, row.modify_index)));
     }
 
-    fn take_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
+    fn decode_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
         if let Some((coordinate, index)) = fields.field()? {
             let node = node.clone();
-            self.restore(&key(&node), Location { node, coordinate }, index);
+            self.restore(&key(&node), NodeCoordinate { node, coordinate }, index);
         }
         Ok(())
     }
@@ -135,7 +149,7 @@ record!(Coordinate, "octets after the last field of a coordinate" {
     height: required,
 });
 
-record!(Location, "octets after the last field of a location" {
+record!(NodeCoordinate, "octets after the last field of a location" {
     node: required,
     coordinate: required,
 });

@@ -3,12 +3,12 @@
 //! Registrations carry the value in their metadata. The server that accepts one adds an operation
 //! for this table to the command, so the table is only used once all servers support it.
 //!
-//! **Invariant**: there are at most [`ROWS_MAX`] rows.
+//! **Invariant**: there are at most [`MAX_ROWS`] rows.
 
 use herald_types::{Failover, NodeName, ServiceId, ServiceName};
 
 use super::catalog::{self, Catalog, Registration};
-use super::change::At;
+use super::change::ApplyContext;
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use super::{Command, Operation as AnyOperation, txn};
@@ -16,7 +16,7 @@ use super::{Command, Operation as AnyOperation, txn};
 /// The operation kind and the table number.
 pub(super) const KIND: u16 = 24;
 /// Maximum number of rows. A new row evicts the oldest, preferring services without instances.
-pub const ROWS_MAX: usize = 4_096;
+pub const MAX_ROWS: usize = 4_096;
 
 /// The latest value for each lowercase service name. An empty value means that failover was turned
 /// off.
@@ -32,10 +32,10 @@ pub struct Operation {
 }
 
 impl Operation {
-    fn of(registration: &Registration) -> Option<Self> {
+    fn from_registration(registration: &Registration) -> Option<Self> {
         let service = registration.service.as_ref()?;
         Some(Self {
-            failover: Failover::of(&service.meta).ok()??,
+            failover: Failover::from_meta(&service.meta).ok()??,
             node: registration.node.name.clone(),
             id: service.id.clone(),
             service: service.name.clone(),
@@ -50,7 +50,7 @@ impl Operation {
             .and_then(|it| it.instance(&self.id));
         known.is_some_and(|known| {
             known.service.name == self.service
-                && Failover::of(&known.service.meta)
+                && Failover::from_meta(&known.service.meta)
                     .is_ok_and(|it| it.as_ref() == Some(&self.failover))
         })
     }
@@ -62,11 +62,13 @@ pub fn with_policies(mut command: Command) -> Command {
     for operation in &command.operations {
         match operation {
             AnyOperation::Catalog(catalog::Operation::Register(it)) => {
-                found.extend(Operation::of(it));
+                found.extend(Operation::from_registration(it));
             }
             AnyOperation::Transaction(steps) => {
                 found.extend(steps.iter().filter_map(|step| match step {
-                    txn::Step::Catalog(step) => Operation::of(step.registration.as_ref()?),
+                    txn::Step::Catalog(step) => {
+                        Operation::from_registration(step.registration.as_ref()?)
+                    }
                     txn::Step::Key(_) => None,
                 }));
             }
@@ -83,32 +85,37 @@ pub fn with_policies(mut command: Command) -> Command {
 
 impl Failovers {
     /// Iterates over the names that have failover enabled.
-    pub fn in_force(&self) -> impl Iterator<Item = (&str, &Failover)> {
+    pub fn enabled(&self) -> impl Iterator<Item = (&str, &Failover)> {
         let rows = self.list("").map(|(name, row)| (name, &row.value));
         rows.filter(|(_, failover)| !failover.is_empty())
     }
 
-    pub(super) fn apply(&mut self, operation: Operation, catalog: &Catalog, at: &mut At<'_>) {
+    pub(super) fn apply(
+        &mut self,
+        operation: Operation,
+        catalog: &Catalog,
+        ctx: &mut ApplyContext<'_>,
+    ) {
         let name = operation.service.as_str().to_ascii_lowercase();
         match self.get(&name) {
             Some(row) if row.value == operation.failover || operation.is_repeated(catalog) => {
                 return;
             }
             None if operation.failover.is_empty() => return,
-            None if self.count() >= ROWS_MAX => self.make_room(catalog, at),
+            None if self.count() >= MAX_ROWS => self.evict_one(catalog, ctx),
             _ => {}
         }
-        self.put(&name, operation.failover, at);
+        self.put(&name, operation.failover, ctx);
     }
 
-    fn make_room(&mut self, catalog: &Catalog, at: &mut At<'_>) {
+    fn evict_one(&mut self, catalog: &Catalog, ctx: &mut ApplyContext<'_>) {
         let has_instances =
             |name: &str| name.parse().is_ok_and(|it| catalog.service(&it).is_some());
         let oldest = self
             .list("")
             .min_by_key(|(name, row)| (has_instances(name), row.modify_index));
         if let Some(name) = oldest.map(|(name, _)| name.to_owned()) {
-            self.remove(&name, at);
+            self.remove(&name, ctx);
         }
     }
 }

@@ -4,7 +4,7 @@ use herald_types::{Address, Meta, Node, Service, Timestamp};
 
 use super::*;
 use crate::catalog::Deregistration;
-use crate::{KIND_NEWEST, Writer, open_server, snapshot, stored};
+use crate::{LATEST_KIND, Writer, open_server, snapshot, stored};
 
 fn register(id: &str, name: &str, failover: Option<&str>) -> AnyOperation {
     let mut service = Service::new(id.parse().unwrap(), name.parse().unwrap());
@@ -29,17 +29,17 @@ fn apply(writer: &mut Writer, operation: AnyOperation) {
     writer.apply(vec![(index, command)]).unwrap();
 }
 
-fn in_force(writer: &Writer) -> Vec<String> {
+fn enabled_failovers(writer: &Writer) -> Vec<String> {
     let state = writer.state();
     state
         .failovers
-        .in_force()
+        .enabled()
         .map(|(name, it)| format!("{name}={it}"))
         .collect()
 }
 
 #[test]
-fn the_newest_value_counts_and_outlives_the_instances() {
+fn latest_value_wins_and_outlives_the_instances() {
     let (mut writer, _) = open_server();
     for (operation, expected) in [
         (register("a", "Web", Some("dc2")), "web=dc2"),
@@ -54,37 +54,46 @@ fn the_newest_value_counts_and_outlives_the_instances() {
         (remove_node(), "web=dc4"),
     ] {
         apply(&mut writer, operation);
-        assert_eq!(in_force(&writer).concat(), expected);
+        assert_eq!(enabled_failovers(&writer).concat(), expected);
     }
     assert!(
         writer.state().history.count() > 0,
         "such commands have a time"
     );
-    let mut octets = Vec::new();
-    snapshot::write(&writer.state(), &mut octets).unwrap();
-    let read = snapshot::read(&mut &octets[..]).unwrap();
+    let mut bytes = Vec::new();
+    snapshot::write(&writer.state(), &mut bytes).unwrap();
+    let read = snapshot::read(&mut &bytes[..]).unwrap();
     assert_eq!(read.failovers.get("web").unwrap().value.to_string(), "dc4");
 }
 
 #[test]
-fn an_older_server_gets_the_registration_alone() {
+fn older_server_gets_only_the_registration() {
     let plain = Command::new(0, [register("a", "web", Some("dc2"))]);
-    assert_eq!(with_policies(plain.clone()).fit(KIND - 1).unwrap(), plain);
-    assert_eq!(with_policies(plain).fit(KIND_NEWEST).unwrap().kind(), KIND);
+    assert_eq!(
+        with_policies(plain.clone()).downgrade_to(KIND - 1).unwrap(),
+        plain
+    );
+    assert_eq!(
+        with_policies(plain)
+            .downgrade_to(LATEST_KIND)
+            .unwrap()
+            .kind(),
+        KIND
+    );
 }
 
 #[test]
-fn a_full_table_drops_a_name_without_instances_first() {
+fn full_table_first_evicts_a_name_without_instances() {
     let (mut writer, _) = open_server();
     apply(&mut writer, register("kept", "kept", Some("dc2")));
     // All use one ID, so each registration replaces the previous service's instance.
-    for number in 0..ROWS_MAX {
+    for number in 0..MAX_ROWS {
         apply(
             &mut writer,
             register("x", &format!("s{number}"), Some("dc2")),
         );
     }
     let state = writer.state();
-    assert_eq!(state.failovers.count(), ROWS_MAX);
+    assert_eq!(state.failovers.count(), MAX_ROWS);
     assert!(state.failovers.get("kept").is_some() && state.failovers.get("s0").is_none());
 }

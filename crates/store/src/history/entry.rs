@@ -2,20 +2,20 @@
 
 use std::net::SocketAddr;
 
-use herald_types::excerpt::head;
+use herald_types::excerpt::truncate_utf8;
 use herald_types::{
     Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName, Status, Timestamp,
 };
 
-use self::word::{ALIVE, DOUBTED, FAILED, LEFT, MAINTENANCE, REACHABLE};
+use self::states::{ALIVE, FAILED, LEFT, MAINTENANCE, REACHABLE, UNREACHABLE};
 use crate::catalog::{CheckEntry, Transition, Versions};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 
 /// Maximum bytes of each string in an entry.
-const TEXT_OCTETS_MAX: usize = 256;
+const MAX_TEXT_BYTES: usize = 256;
 
 /// The values of [`Entry::from`] and [`Entry::to`] that are not check statuses.
-pub mod word {
+pub mod states {
     /// A node or an instance is in maintenance, or drained.
     pub const MAINTENANCE: &str = "maintenance";
     /// The member is alive.
@@ -25,7 +25,7 @@ pub mod word {
     /// A member has left, or was removed.
     pub const LEFT: &str = "left";
     /// The servers cannot reach a member.
-    pub const DOUBTED: &str = "doubted";
+    pub const UNREACHABLE: &str = "doubted";
     /// The servers can reach a member again that was marked unreachable.
     pub const REACHABLE: &str = "reachable";
 }
@@ -67,7 +67,7 @@ pub enum Kind {
     Registration,
     /// A node or an instance was removed. The state before is its address.
     Deregistration,
-    /// A node's agent joined, failed, left or became unreachable. The states are in [`word`].
+    /// A node's agent joined, failed, left or became unreachable. The states are in [`states`].
     Membership,
     /// A server has won an election. The states are names of servers.
     Leadership,
@@ -77,7 +77,7 @@ impl Entry {
     /// Passes the entries for a transition to `add`, with ID, index and time still unset.
     pub(super) fn describe(transition: &Transition, mut add: impl FnMut(Self)) {
         match transition {
-            Transition::Node(versions) => Self::of_node(versions).into_iter().for_each(add),
+            Transition::Node(versions) => Self::for_node(versions).into_iter().for_each(add),
             Transition::Instance(node, Versions { before, after }) => {
                 let (mut before, after) = (before.as_deref(), after.as_deref());
                 // An instance that changes its service name leaves one service and joins another.
@@ -85,40 +85,40 @@ impl Entry {
                     before.take_if(|old| after.is_none_or(|new| new.name != old.name))
                 {
                     let entry = Self::new(Kind::Deregistration, &node.name, Some(old));
-                    add(entry.between(&endpoint(node, old), "", ""));
+                    add(entry.with_states(&endpoint(node, old), "", ""));
                 }
                 if let Some(new) = after {
                     let from = before.map(|old| endpoint(node, old)).unwrap_or_default();
                     let entry = Self::new(Kind::Registration, &node.name, Some(new));
-                    add(entry.between(&from, &endpoint(node, new), &new.tags.join(", ")));
+                    add(entry.with_states(&from, &endpoint(node, new), &new.tags.join(", ")));
                 }
             }
             Transition::Check(node, owner, versions) => {
                 let entry = Self::new(Kind::Status, node, owner.as_deref());
-                entry.of_check(versions).into_iter().for_each(add);
+                entry.for_check(versions).into_iter().for_each(add);
             }
-            Transition::Doubt(node, doubted) => {
+            Transition::Unreachable(node, unreachable) => {
                 let entry = Self::new(Kind::Membership, node, None);
-                add(if *doubted {
-                    entry.between(REACHABLE, DOUBTED, "")
+                add(if *unreachable {
+                    entry.with_states(REACHABLE, UNREACHABLE, "")
                 } else {
-                    entry.between(DOUBTED, REACHABLE, "")
+                    entry.with_states(UNREACHABLE, REACHABLE, "")
                 });
             }
         }
     }
 
-    pub(super) fn of_leader(before: Option<&NodeName>, (leader, term): (NodeName, u64)) -> Self {
+    pub(super) fn for_leader(before: Option<&NodeName>, (leader, term): (NodeName, u64)) -> Self {
         let before = before.map_or("", NodeName::as_str);
         let entry = Self::new(Kind::Leadership, &leader, None);
-        entry.between(before, leader.as_str(), &format!("term {term}"))
+        entry.with_states(before, leader.as_str(), &format!("term {term}"))
     }
 
     /// Returns the entry for a node change. Metadata changes are skipped, since every agent sends
     /// one after joining.
-    fn of_node(versions: &Versions<Node>) -> Option<Self> {
+    fn for_node(versions: &Versions<Node>) -> Option<Self> {
         let (before, after) = (versions.before.as_deref(), versions.after.as_deref());
-        let node = versions.newest()?;
+        let node = versions.latest()?;
         let kind = after.map_or(Kind::Deregistration, |_| Kind::Registration);
         let [from, to] = [before, after].map(|it| it.map(|node| node.address.to_string()));
         let output = match before.filter(|old| old.name != node.name) {
@@ -127,11 +127,11 @@ impl Entry {
             None => String::new(),
         };
         let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
-        Some(Self::new(kind, &node.name, None).between(&from, &to, &output))
+        Some(Self::new(kind, &node.name, None).with_states(&from, &to, &output))
     }
 
-    fn of_check(mut self, versions: &Versions<CheckEntry>) -> Option<Self> {
-        let check = &versions.newest()?.check;
+    fn for_check(mut self, versions: &Versions<CheckEntry>) -> Option<Self> {
+        let check = &versions.latest()?.check;
         let [before, after] =
             [&versions.before, &versions.after].map(|it| it.as_ref().map(|it| &it.check));
         if check.is_serf_health() {
@@ -140,7 +140,7 @@ impl Entry {
                 Status::Passing | Status::Warning => ALIVE,
             };
             self.kind = Kind::Membership;
-            return Some(self.between(before.map_or("", state), after.map_or(LEFT, state), ""));
+            return Some(self.with_states(before.map_or("", state), after.map_or(LEFT, state), ""));
         }
         // Adding or removing a passing check does not change health.
         let mut both = before.into_iter().chain(after);
@@ -153,7 +153,7 @@ impl Entry {
         };
         self.check = Some(check.id.clone());
         let (from, to) = (before.map_or("", state), after.map_or("", state));
-        Some(self.between(from, to, after.map_or("", Check::reason)))
+        Some(self.with_states(from, to, after.map_or("", Check::reason)))
     }
 
     fn new(kind: Kind, node: &NodeName, service: Option<&Service>) -> Self {
@@ -171,9 +171,9 @@ impl Entry {
         }
     }
 
-    fn between(mut self, from: &str, to: &str, output: &str) -> Self {
+    fn with_states(mut self, from: &str, to: &str, output: &str) -> Self {
         [self.from, self.to, self.output] =
-            [from, to, output].map(|text| head(text, TEXT_OCTETS_MAX).into());
+            [from, to, output].map(|text| truncate_utf8(text, MAX_TEXT_BYTES).into());
         self
     }
 }

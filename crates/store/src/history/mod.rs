@@ -3,7 +3,7 @@
 //! The leader adds a timestamp to a command ([`stamp`](super::stored::stamp)) once all servers can
 //! read it. A command without a timestamp leaves no entry.
 //!
-//! **Invariant**: there are at most [`ENTRIES_MAX`] entries, each of bounded size.
+//! **Invariant**: there are at most [`MAX_ENTRIES`] entries, each of bounded size.
 //!
 //! **Invariant**: entries are in log order. Their timestamps may not be, if the clocks of leaders
 //! differ.
@@ -16,9 +16,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::Vector;
 
-pub use self::entry::{Entry, Kind, word};
+pub use self::entry::{Entry, Kind, states};
 use super::catalog::Transition;
-use super::change::{At, Names};
+use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, StoredError};
 use super::table::{AnyTable, EntrySink};
 use herald_types::{Index, NodeName, Timestamp};
@@ -30,7 +30,7 @@ pub(super) const KIND_TIME: u16 = 22;
 pub const KIND_LEAD: u16 = 23;
 
 /// Maximum number of entries. A new entry evicts the oldest.
-pub const ENTRIES_MAX: usize = 10_000;
+pub const MAX_ENTRIES: usize = 10_000;
 
 /// The entries, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -42,10 +42,10 @@ pub struct History {
 
 impl History {
     /// Returns the scope of the whole history, for a blocking query.
-    pub fn scope() -> Names {
-        Names {
+    pub fn scope() -> NameScope {
+        NameScope {
             table: KIND_TIME,
-            text: Bytes::new(),
+            name: Bytes::new(),
             is_prefix: false,
         }
     }
@@ -61,27 +61,37 @@ impl History {
         self.entries.len()
     }
 
-    pub(super) fn react(&mut self, transition: &Transition, time: Timestamp, at: &mut At<'_>) {
-        Entry::describe(transition, |entry| self.add(entry, time, at));
+    pub(super) fn react(
+        &mut self,
+        transition: &Transition,
+        time: Timestamp,
+        ctx: &mut ApplyContext<'_>,
+    ) {
+        Entry::describe(transition, |entry| self.add(entry, time, ctx));
     }
 
     /// Records a leader's term once, however often the leader proposes it.
-    pub(super) fn lead(&mut self, leader: (NodeName, u64), time: Timestamp, at: &mut At<'_>) {
+    pub(super) fn record_leader(
+        &mut self,
+        leader: (NodeName, u64),
+        time: Timestamp,
+        ctx: &mut ApplyContext<'_>,
+    ) {
         if self.leader.as_ref() == Some(&leader) {
             return;
         }
         let before = self.leader.replace(leader.clone()).map(|(name, _)| name);
-        self.add(Entry::of_leader(before.as_ref(), leader), time, at);
+        self.add(Entry::for_leader(before.as_ref(), leader), time, ctx);
     }
 
-    fn add(&mut self, mut entry: Entry, time: Timestamp, at: &mut At<'_>) {
+    fn add(&mut self, mut entry: Entry, time: Timestamp, ctx: &mut ApplyContext<'_>) {
         entry.id = self.entries.back().map_or(1, |last| last.id + 1);
-        (entry.index, entry.time) = (at.index, time);
+        (entry.index, entry.time) = (ctx.index, time);
         self.entries.push_back(Arc::new(entry));
-        if self.entries.len() > ENTRIES_MAX {
+        if self.entries.len() > MAX_ENTRIES {
             self.entries.pop_front();
         }
-        at.changed.push(Self::scope());
+        ctx.changed.push(Self::scope());
     }
 }
 
@@ -91,16 +101,16 @@ impl AnyTable for History {
         KIND_TIME
     }
 
-    fn index_of(&self, names: &Names) -> Index {
+    fn index_of(&self, names: &NameScope) -> Index {
         let last = self.entries.back().filter(|_| names.table == KIND_TIME);
         last.map_or(Index::ZERO, |entry| entry.index)
     }
 
     fn save(&self, out: &mut EntrySink<'_>) -> io::Result<()> {
-        (1..).zip(&self.entries).try_for_each(|(place, entry)| {
+        (1..).zip(&self.entries).try_for_each(|(position, entry)| {
             out(&|fields| {
                 fields.required(&**entry);
-                if place == self.entries.len() {
+                if position == self.entries.len() {
                     fields.field(&self.leader);
                 }
             })

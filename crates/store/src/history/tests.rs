@@ -8,14 +8,14 @@ use super::*;
 use crate::catalog::{self, Deregistration, Registration};
 use crate::{Command, Operation, Outcome, Reader, Writer, open_server, snapshot, stored};
 
-struct Log {
+struct TestStore {
     writer: Writer,
     reader: Reader,
     /// The ID of the last entry that the test has seen.
     seen: u64,
 }
 
-impl Log {
+impl TestStore {
     fn new() -> Self {
         let (writer, reader) = open_server();
         Self {
@@ -28,13 +28,13 @@ impl Log {
     /// Applies a command whose time is a thousand times its index.
     fn apply(&mut self, operations: impl IntoIterator<Item = Operation>) -> Outcome {
         let index = self.writer.applied().next();
-        let octets = stored::encode(&Command::new(0, operations));
-        let command = stored::decode(&stored::stamp(octets, Timestamp(index.0 * 1_000))).unwrap();
+        let bytes = stored::encode(&Command::new(0, operations));
+        let command = stored::decode(&stored::stamp(bytes, Timestamp(index.0 * 1_000))).unwrap();
         self.writer.apply(vec![(index, command)]).unwrap().remove(0)
     }
 
     /// Applies an operation and returns the entries that it added.
-    fn told(&mut self, operation: Operation) -> Vec<String> {
+    fn new_entries(&mut self, operation: Operation) -> Vec<String> {
         self.apply([operation]);
         let state = self.reader.state();
         let new = state
@@ -84,7 +84,7 @@ fn check(id: &str, service: Option<&str>, status: Status, output: &str) -> Check
         service_id: service.map(name),
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
@@ -111,8 +111,8 @@ fn remove(entry: Deregistration) -> Operation {
 }
 
 #[test]
-fn the_life_of_an_instance_is_told_without_what_changes_nothing() {
-    let mut log = Log::new();
+fn instance_lifecycle_is_recorded_without_no_ops() {
+    let mut log = TestStore::new();
     let first = put(
         Some(("web", 80)),
         [check("c", Some("w"), Status::Critical, "")],
@@ -121,41 +121,48 @@ fn the_life_of_an_instance_is_told_without_what_changes_nothing() {
         "registration n >10.0.0.1",
         "registration n/web/w >10.0.0.1:80",
     ];
-    assert_eq!(log.told(first.clone()), registered);
-    assert_eq!(log.told(first), [""; 0]);
+    assert_eq!(log.new_entries(first.clone()), registered);
+    assert_eq!(log.new_entries(first), [""; 0]);
     assert_eq!(
-        log.told(report(Status::Passing, "fine\n")),
+        log.new_entries(report(Status::Passing, "fine\n")),
         ["status n/web/w critical>passing fine"]
     );
-    assert_eq!(log.told(report(Status::Passing, "still fine")), [""; 0]);
+    assert_eq!(
+        log.new_entries(report(Status::Passing, "still fine")),
+        [""; 0]
+    );
     assert_eq!(log.since("c"), 3_000);
 
     let id = "_service_maintenance:w";
     let maintenance = put(None, [check(id, Some("w"), Status::Critical, "")]);
-    assert_eq!(log.told(maintenance), ["status n/web/w >maintenance notes"]);
+    assert_eq!(
+        log.new_entries(maintenance),
+        ["status n/web/w >maintenance notes"]
+    );
     let end = remove(Deregistration::Check(name("n"), name(id)));
-    assert_eq!(log.told(end), ["status n/web/w maintenance>"]);
+    assert_eq!(log.new_entries(end), ["status n/web/w maintenance>"]);
 
     let moved = "registration n/web/w 10.0.0.1:80>10.0.0.1:81";
-    assert_eq!(log.told(put(Some(("web", 81)), [])), [moved]);
+    assert_eq!(log.new_entries(put(Some(("web", 81)), [])), [moved]);
     let renamed = [
         "deregistration n/web/w 10.0.0.1:81>",
         "registration n/api/w >10.0.0.1:81",
     ];
-    assert_eq!(log.told(put(Some(("api", 81)), [])), renamed);
+    assert_eq!(log.new_entries(put(Some(("api", 81)), [])), renamed);
 }
 
 #[test]
-fn the_life_of_a_member_is_told() {
-    let mut log = Log::new();
+fn member_lifecycle_is_recorded() {
+    let mut log = TestStore::new();
     let health = |status| put(None, [check(SERF_HEALTH, None, status, "")]);
-    let doubt = |doubted| Operation::from(catalog::Operation::Doubt(name("n"), doubted));
-    log.told(put(Some(("web", 80)), []));
+    let mark =
+        |unreachable| Operation::from(catalog::Operation::SetUnreachable(name("n"), unreachable));
+    log.new_entries(put(Some(("web", 80)), []));
     for (operation, expected) in [
         (health(Status::Passing), &["membership n >alive"][..]),
-        (doubt(true), &["membership n reachable>doubted"]),
+        (mark(true), &["membership n reachable>doubted"]),
         (health(Status::Critical), &["membership n alive>failed"]),
-        (doubt(false), &[]),
+        (mark(false), &[]),
         (
             put(
                 None,
@@ -171,29 +178,35 @@ fn the_life_of_a_member_is_told() {
                 "deregistration n 10.0.0.1>",
             ],
         ),
-        (Operation::Lead(name("a"), 1), &["leadership a >a term 1"]),
-        (Operation::Lead(name("a"), 1), &[]),
-        (Operation::Lead(name("b"), 2), &["leadership b a>b term 2"]),
+        (
+            Operation::RecordLeader(name("a"), 1),
+            &["leadership a >a term 1"],
+        ),
+        (Operation::RecordLeader(name("a"), 1), &[]),
+        (
+            Operation::RecordLeader(name("b"), 2),
+            &["leadership b a>b term 2"],
+        ),
     ] {
-        assert_eq!(log.told(operation), expected);
+        assert_eq!(log.new_entries(operation), expected);
     }
 }
 
 #[test]
-fn a_refused_command_leaves_no_entry_and_wakes_nobody() {
-    let mut log = Log::new();
+fn rejected_command_adds_no_entry_and_wakes_no_watcher() {
+    let mut log = TestStore::new();
     let mut watcher = log.reader.watch(&History::scope().into());
     let orphan = put(None, [check("c", Some("missing"), Status::Critical, "")]);
     let outcome = log.apply([put(Some(("web", 80)), []), orphan]);
     assert!(matches!(outcome, Outcome::Refused(_)));
     assert!(watcher.changed().now_or_never().is_none());
-    assert_eq!(log.told(put(None, [])), ["registration n >10.0.0.1"]);
+    assert_eq!(log.new_entries(put(None, [])), ["registration n >10.0.0.1"]);
     assert!(watcher.changed().now_or_never().is_some());
 }
 
 #[test]
-fn a_command_without_a_time_takes_none_from_the_one_before() {
-    let mut log = Log::new();
+fn command_does_not_inherit_previous_timestamp() {
+    let mut log = TestStore::new();
     let timed = [Operation::Time(Timestamp(7)), put(Some(("web", 80)), [])];
     let batch = vec![
         (Index(1), Command::new(0, timed)),
@@ -204,22 +217,25 @@ fn a_command_without_a_time_takes_none_from_the_one_before() {
 }
 
 #[test]
-fn only_commands_that_can_leave_an_entry_get_a_time() {
-    let of_keys = stored::encode(&Command::new(0, [Operation::EndLockDelays(Vec::new())]));
-    for octets in [of_keys, Bytes::from_static(b"no command")] {
-        assert_eq!(stored::stamp(octets.clone(), Timestamp(1)), octets);
+fn only_recorded_kinds_get_a_timestamp() {
+    let of_keys = stored::encode(&Command::new(0, [Operation::ExpireLockDelays(Vec::new())]));
+    for bytes in [of_keys, Bytes::from_static(b"no command")] {
+        assert_eq!(stored::stamp(bytes.clone(), Timestamp(1)), bytes);
     }
 }
 
 #[test]
-fn the_history_is_bounded_and_comes_back_from_a_snapshot() {
-    let mut log = Log::new();
-    log.apply([Operation::Lead(name("a"), 1), put(Some(("web", 80)), [])]);
+fn history_is_bounded_and_survives_a_snapshot() {
+    let mut log = TestStore::new();
+    log.apply([
+        Operation::RecordLeader(name("a"), 1),
+        put(Some(("web", 80)), []),
+    ]);
     let output = "é".repeat(2_000);
     let statuses = [Status::Warning, Status::Critical].into_iter().cycle();
     log.apply(
         statuses
-            .take(ENTRIES_MAX)
+            .take(MAX_ENTRIES)
             .map(|status| report(status, &output)),
     );
     let state = log.reader.state();
@@ -232,12 +248,12 @@ fn the_history_is_bounded_and_comes_back_from_a_snapshot() {
             .all(|it| it.output.len() == 256)
     );
 
-    let mut octets = Vec::new();
-    snapshot::write(&state, &mut octets).unwrap();
-    let mut other = Log::new();
+    let mut bytes = Vec::new();
+    snapshot::write(&state, &mut bytes).unwrap();
+    let mut other = TestStore::new();
     other
         .writer
-        .install(snapshot::read(&mut &*octets).unwrap())
+        .install(snapshot::read(&mut &*bytes).unwrap())
         .unwrap();
     assert!(
         other
@@ -251,7 +267,7 @@ fn the_history_is_bounded_and_comes_back_from_a_snapshot() {
     // The last leader's entry was evicted, but its name is still known.
     other.seen = 10_003;
     assert_eq!(
-        other.told(Operation::Lead(name("b"), 2)),
+        other.new_entries(Operation::RecordLeader(name("b"), 2)),
         ["leadership b a>b term 2"]
     );
 }

@@ -14,17 +14,17 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::operation::{Operation, Refusal, Verb};
-use super::change::{At, Names};
+pub use self::operation::{KvError, Operation, Verb};
+use super::change::{ApplyContext, NameScope};
 use super::session::{Behavior, Session, SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
-use super::table::{AnyTable, Row, Table, Value, row_octets};
+use super::table::{AnyTable, Row, Table, Value, row_bytes};
 use herald_types::Index;
 
 /// The kind of an [`Operation`].
 pub(super) const KIND: u16 = 16;
 /// The kind of the operation that expires lock-delays.
-pub(super) const KIND_END_DELAYS: u16 = 17;
+pub(super) const KIND_EXPIRE_DELAYS: u16 = 17;
 
 /// Entries by key. Tombstones stop a deletion from advancing the index of other keys and prefixes.
 pub type Entries = Table<16, Entry, 2_048>;
@@ -36,7 +36,7 @@ pub type LockDelays = Table<18, Duration>;
 
 /// The key/value store.
 #[derive(Clone, Debug, Default)]
-pub struct Keys {
+pub struct KvStore {
     /// The entries by key.
     pub entries: Entries,
     locks: Locks,
@@ -60,15 +60,15 @@ pub struct Entry {
 }
 
 impl Value for Entry {
-    fn heap_octets(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         self.value.len()
     }
 }
 
-impl Keys {
+impl KvStore {
     /// Estimates the memory of keys, locks and lock-delays, in octets.
-    pub fn octets(&self) -> u64 {
-        self.entries.octets() + self.locks.octets() + self.delays.octets()
+    pub fn bytes(&self) -> u64 {
+        self.entries.bytes() + self.locks.bytes() + self.delays.bytes()
     }
 
     /// Returns the number of locked keys.
@@ -83,17 +83,17 @@ impl Keys {
     }
 
     /// Returns the scope of all locks, for a blocking query.
-    pub fn scope_of_locks() -> Names {
-        Locks::below("")
+    pub fn locks_scope() -> NameScope {
+        Locks::prefix_scope("")
     }
 
     /// Estimates how many bytes `operation` would add to the entries.
     pub fn growth(&self, operation: &Operation) -> u64 {
-        let octets = operation.value.len();
+        let bytes = operation.value.len();
         match self.entries.get(&operation.key) {
-            _ if !operation.verb.sets() => 0,
-            Some(row) => octets.saturating_sub(row.value.value.len()) as u64,
-            None => row_octets(operation.key.len() + octets),
+            _ if !operation.verb.sets_value() => 0,
+            Some(row) => bytes.saturating_sub(row.value.value.len()) as u64,
+            None => row_bytes(operation.key.len() + bytes),
         }
     }
 
@@ -109,106 +109,110 @@ impl Keys {
         &mut self,
         operation: Operation,
         sessions: &Sessions,
-        at: &mut At<'_>,
-    ) -> Result<(), Refusal> {
+        ctx: &mut ApplyContext<'_>,
+    ) -> Result<(), KvError> {
         let (key, session) = (&operation.key, operation.session.parse().ok());
         let old = self.entries.get(key);
         let index = old.map_or(Index::ZERO, |row| row.modify_index);
         let holder = old.and_then(|row| row.value.session);
         let lock_index = old.map_or(0, |row| row.value.lock_index);
         let (session, lock_index) = match operation.verb {
-            Verb::Cas if index != operation.index => return Err(Refusal::StaleSet(key.clone())),
+            Verb::Cas if index != operation.index => return Err(KvError::StaleSet(key.clone())),
             // As in Consul, a plain write resets the acquisition count.
             Verb::Set | Verb::Cas => (holder, 0),
             Verb::Lock if session.and_then(|id| sessions.find(id)).is_none() => {
-                return Err(Refusal::InvalidSession(operation.session));
+                return Err(KvError::InvalidSession(operation.session));
             }
             Verb::Lock | Verb::Unlock if holder.is_some() && holder == session => {
                 (holder.filter(|_| operation.verb == Verb::Lock), lock_index)
             }
-            Verb::Lock if holder.is_some() => return Err(Refusal::Held(key.clone())),
+            Verb::Lock if holder.is_some() => return Err(KvError::Held(key.clone())),
             Verb::Lock if self.delays.get(key).is_some() => {
-                return Err(Refusal::Delayed(key.clone()));
+                return Err(KvError::Delayed(key.clone()));
             }
             Verb::Lock => (session, lock_index + 1),
-            Verb::Unlock => return Err(Refusal::NotHeld(key.clone())),
+            Verb::Unlock => return Err(KvError::NotHeld(key.clone())),
             Verb::DeleteCas if old.is_some() && index != operation.index => {
-                return Err(Refusal::StaleDelete(key.clone()));
+                return Err(KvError::StaleDelete(key.clone()));
             }
             Verb::Delete | Verb::DeleteCas => {
-                self.replace(key, None, at);
+                self.replace(key, None, ctx);
                 return Ok(());
             }
             Verb::DeleteTree => {
                 // Iterate over a cheap clone, which is unaffected by the removals.
                 for (key, _) in self.entries.clone().list(key) {
-                    self.replace(key, None, at);
+                    self.replace(key, None, ctx);
                 }
                 return Ok(());
             }
-            _ => return expect(&operation, old).map_err(Refusal::Unexpected),
+            _ => return check_condition(&operation, old).map_err(KvError::Unexpected),
         };
         let entry = Entry {
-            create_index: old.map_or(at.index, |row| row.value.create_index),
+            create_index: old.map_or(ctx.index, |row| row.value.create_index),
             value: operation.value,
             flags: operation.flags,
             lock_index,
             session,
         };
-        self.replace(key, Some(entry), at);
+        self.replace(key, Some(entry), ctx);
         Ok(())
     }
 
     /// Releases or deletes the keys of an invalidated session, and starts their lock-delays.
-    pub(super) fn free(&mut self, session: &Session, at: &mut At<'_>) {
+    pub(super) fn release_session(&mut self, session: &Session, ctx: &mut ApplyContext<'_>) {
         let id = session.id.to_string();
         for (name, _) in self.locks.clone().list(&id) {
             let key = &name[id.len()..];
-            let kept = self.entries.get(key);
-            let kept = kept.filter(|_| session.behavior == Behavior::Release);
-            let released = kept.map(|row| Entry {
+            let retained = self.entries.get(key);
+            let retained = retained.filter(|_| session.behavior == Behavior::Release);
+            let released = retained.map(|row| Entry {
                 session: None,
                 ..row.value.clone()
             });
-            self.replace(key, released, at);
+            self.replace(key, released, ctx);
             if !session.lock_delay.is_zero() {
-                self.delays.put(key, session.lock_delay, at);
+                self.delays.put(key, session.lock_delay, ctx);
             }
         }
     }
 
     /// Expires lock-delays. The index check stops a retried command from expiring a later delay of
     /// the same key.
-    pub(super) fn end_delays(&mut self, delays: &[(Arc<str>, Index)], at: &mut At<'_>) {
-        for (key, begun) in delays {
-            if self.delays.get(key).map(|row| row.modify_index) == Some(*begun) {
-                self.delays.remove(key, at);
+    pub(super) fn expire_delays(
+        &mut self,
+        delays: &[(Arc<str>, Index)],
+        ctx: &mut ApplyContext<'_>,
+    ) {
+        for (key, start_index) in delays {
+            if self.delays.get(key).map(|row| row.modify_index) == Some(*start_index) {
+                self.delays.remove(key, ctx);
             }
         }
     }
 
     /// Writes or removes an entry and updates `locks` to match. An unchanged entry keeps its index.
-    fn replace(&mut self, key: &str, new: Option<Entry>, at: &mut At<'_>) {
+    fn replace(&mut self, key: &str, new: Option<Entry>, ctx: &mut ApplyContext<'_>) {
         let old = self.entries.get(key).map(|row| &row.value);
         if old == new.as_ref() {
             return;
         }
         let [before, after] = [old, new.as_ref()].map(|entry| entry?.session);
         if let Some(id) = before.filter(|_| before != after) {
-            self.locks.remove(&format!("{id}{key}"), at);
+            self.locks.remove(&format!("{id}{key}"), ctx);
         }
         if let Some(id) = after.filter(|_| before != after) {
-            self.locks.put(&format!("{id}{key}"), (), at);
+            self.locks.put(&format!("{id}{key}"), (), ctx);
         }
         match new {
-            Some(entry) => self.entries.put(key, entry, at),
-            None => self.entries.remove(key, at),
+            Some(entry) => self.entries.put(key, entry, ctx),
+            None => self.entries.remove(key, ctx),
         }
     }
 }
 
 /// Checks the condition of a read-only verb against the key's current entry.
-fn expect(operation: &Operation, found: Option<&Row<Entry>>) -> Result<(), String> {
+fn check_condition(operation: &Operation, found: Option<&Row<Entry>>) -> Result<(), String> {
     let Operation { key, index, .. } = operation;
     let holder = found.and_then(|row| row.value.session);
     let holder = holder.map(|id| id.to_string()).unwrap_or_default();

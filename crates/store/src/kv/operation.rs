@@ -43,7 +43,7 @@ pub enum Verb {
 
 impl Verb {
     /// Returns whether the verb writes a value.
-    pub fn sets(self) -> bool {
+    pub fn sets_value(self) -> bool {
         matches!(self, Self::Set | Self::Cas | Self::Lock | Self::Unlock)
     }
 
@@ -53,8 +53,8 @@ impl Verb {
     }
 
     /// Returns whether the verb may change the state.
-    pub fn writes(self) -> bool {
-        self.sets() || matches!(self, Self::Delete | Self::DeleteCas | Self::DeleteTree)
+    pub fn is_write(self) -> bool {
+        self.sets_value() || matches!(self, Self::Delete | Self::DeleteCas | Self::DeleteTree)
     }
 }
 
@@ -77,7 +77,7 @@ pub struct Operation {
 
 /// Why a KV operation was rejected. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum KvError {
     /// The session does not exist.
     #[error("invalid session {0:?}")]
     InvalidSession(Box<str>),

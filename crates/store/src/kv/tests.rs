@@ -12,18 +12,18 @@ use herald_types::{Address, Check, CheckType, Node, Status};
 
 use super::*;
 use crate::catalog::{self, Deregistration, Registration};
-use crate::txn::{self, CatalogStep, Found, Step};
+use crate::txn::{self, CatalogStep, Step, StepResult};
 use crate::{
     self as store, Command, Outcome, Reader, Reply, Writer, open_server, session, snapshot, stored,
 };
 
 /// A store whose log the test writes directly. It starts with the node `n` and the check `c`.
-struct Store {
+struct TestStore {
     writer: Writer,
     reader: Reader,
 }
 
-impl Store {
+impl TestStore {
     fn new() -> Self {
         let (writer, reader) = open_server();
         let mut store = Self { writer, reader };
@@ -45,19 +45,19 @@ impl Store {
     }
 
     fn entry(&self, key: &str) -> Option<Row<Entry>> {
-        self.reader.state().keys.entries.get(key).cloned()
+        self.reader.state().kv.entries.get(key).cloned()
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let mut octets = Vec::new();
-        snapshot::write(&self.reader.state(), &mut octets).unwrap();
-        octets
+        let mut bytes = Vec::new();
+        snapshot::write(&self.reader.state(), &mut bytes).unwrap();
+        bytes
     }
 
-    fn restored(octets: &[u8]) -> Self {
+    fn restored(bytes: &[u8]) -> Self {
         let (mut writer, reader) = open_server();
         writer
-            .install(snapshot::read(&mut &*octets).unwrap())
+            .install(snapshot::read(&mut &*bytes).unwrap())
             .unwrap();
         Self { writer, reader }
     }
@@ -73,7 +73,7 @@ fn node(status: Status) -> Registration {
         service_id: None,
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     };
     Registration {
         node: Node::new("n".parse().unwrap(), Address::None),
@@ -103,7 +103,7 @@ fn create(number: u8) -> session::Operation {
     }))
 }
 
-fn on(verb: Verb, key: &str, session: u8) -> Operation {
+fn kv_op(verb: Verb, key: &str, session: u8) -> Operation {
     Operation {
         verb,
         key: key.into(),
@@ -115,18 +115,18 @@ fn on(verb: Verb, key: &str, session: u8) -> Operation {
 }
 
 /// Returns a store in which sessions 1 to 3 hold the keys `1` to `3`.
-fn locked() -> Store {
-    let mut store = Store::new();
+fn store_with_locks() -> TestStore {
+    let mut store = TestStore::new();
     for number in 1..=3 {
         assert!(store.accepts(create(number)));
-        assert!(store.accepts(on(Verb::Lock, &number.to_string(), number)));
+        assert!(store.accepts(kv_op(Verb::Lock, &number.to_string(), number)));
     }
     store
 }
 
 #[test]
-fn a_lock_makes_every_transition_of_the_reference() {
-    let mut store = locked();
+fn lock_transitions_match_consul() {
+    let mut store = store_with_locks();
     // Columns: verb, session, accepted, index advances, then the resulting holder and lock index.
     for (verb, session, accepted, moves, after) in [
         (Verb::Unlock, 1, false, false, None),
@@ -145,7 +145,7 @@ fn a_lock_makes_every_transition_of_the_reference() {
     ] {
         let before = store.entry("k").map(|row| row.modify_index);
         let step = format!("{verb:?} by {session}");
-        assert_eq!(store.accepts(on(verb, "k", session)), accepted, "{step}");
+        assert_eq!(store.accepts(kv_op(verb, "k", session)), accepted, "{step}");
         let row = store.entry("k");
         assert_eq!(
             row.as_ref().map(|it| it.modify_index) != before,
@@ -162,7 +162,7 @@ fn a_lock_makes_every_transition_of_the_reference() {
 }
 
 #[test]
-fn sessions_end_with_their_check_and_with_their_node() {
+fn sessions_are_invalidated_with_their_check_or_node() {
     let [name, check] = ["n", "c"];
     let mut renamed = node(Status::Passing);
     renamed.node.id = Some(herald_types::NodeId::random());
@@ -172,7 +172,7 @@ fn sessions_end_with_their_check_and_with_their_node() {
     for (cause, ends) in [
         (node(Status::Warning).into(), false),
         (
-            catalog::Operation::Doubt(name.parse().unwrap(), true),
+            catalog::Operation::SetUnreachable(name.parse().unwrap(), true),
             false,
         ),
         (node(Status::Critical).into(), true),
@@ -186,57 +186,60 @@ fn sessions_end_with_their_check_and_with_their_node() {
             true,
         ),
     ] {
-        let mut store = locked();
+        let mut store = store_with_locks();
         assert!(store.accepts(identified.clone()) && store.accepts(cause.clone()));
         let state = store.reader.state();
         let counts = [
             state.sessions.count(),
-            state.keys.lock_count(),
-            state.keys.entries.count(),
+            state.kv.lock_count(),
+            state.kv.entries.count(),
         ];
         assert_eq!(counts, if ends { [0, 0, 2] } else { [3; 3] }, "{cause:?}");
-        assert_eq!(state.sessions.octets() == 0, ends);
+        assert_eq!(state.sessions.bytes() == 0, ends);
         assert_eq!(store.accepts(create(4)), !ends);
     }
 }
 
 #[test]
-fn a_snapshot_keeps_locks_and_lock_delays() {
-    let mut store = locked();
-    store.apply(on(Verb::Set, "gone", 0));
-    store.apply(on(Verb::Delete, "gone", 0));
-    store.apply(session::Operation::End(id(3)));
+fn snapshot_preserves_locks_and_lock_delays() {
+    let mut store = store_with_locks();
+    store.apply(kv_op(Verb::Set, "gone", 0));
+    store.apply(kv_op(Verb::Delete, "gone", 0));
+    store.apply(session::Operation::Invalidate(id(3)));
     let begun = store.writer.applied();
     // Every later release must be able to read this file: add new files instead of changing it.
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/stored/locks.snapshot");
     assert_eq!(store.snapshot(), std::fs::read(file).unwrap());
 
-    let mut restored = Store::restored(&store.snapshot());
+    let mut restored = TestStore::restored(&store.snapshot());
     assert_eq!(
         format!("{:?}", restored.reader.state()),
         format!("{:?}", store.reader.state())
     );
-    assert!(!restored.accepts(on(Verb::Lock, "1", 2)));
+    assert!(!restored.accepts(kv_op(Verb::Lock, "1", 2)));
     // The delay survives deleting the key, and a command to expire an earlier delay.
-    restored.apply(on(Verb::Delete, "3", 0));
-    restored.apply(store::Operation::EndLockDelays(vec![(
+    restored.apply(kv_op(Verb::Delete, "3", 0));
+    restored.apply(store::Operation::ExpireLockDelays(vec![(
         "3".into(),
         Index(1),
     )]));
-    let refusal = Refusal::Delayed("3".into()).into();
+    let refusal = KvError::Delayed("3".into()).into();
     assert_eq!(
-        restored.apply(on(Verb::Lock, "3", 2)),
+        restored.apply(kv_op(Verb::Lock, "3", 2)),
         Outcome::Refused(refusal)
     );
-    restored.apply(store::Operation::EndLockDelays(vec![("3".into(), begun)]));
-    assert!(restored.accepts(on(Verb::Lock, "3", 2)));
+    restored.apply(store::Operation::ExpireLockDelays(vec![(
+        "3".into(),
+        begun,
+    )]));
+    assert!(restored.accepts(kv_op(Verb::Lock, "3", 2)));
     restored.apply(catalog::Operation::from(node(Status::Critical)));
     assert!(restored.entry("3").is_none() && restored.entry("1").unwrap().value.session.is_none());
 }
 
 #[test]
-fn commands_keep_their_stored_form() {
+fn command_encoding_is_stable() {
     let step = CatalogStep {
         verb: Verb::Cas,
         entry: Deregistration::Node("n".parse().unwrap()),
@@ -244,29 +247,29 @@ fn commands_keep_their_stored_form() {
         registration: Some(node(Status::Warning)),
     };
     let steps = vec![
-        Step::Key(on(Verb::CheckSession, "k", 1)),
+        Step::Key(kv_op(Verb::CheckSession, "k", 1)),
         Step::Catalog(step.into()),
     ];
     let command = Command::new(
         7,
         [
-            on(Verb::Lock, "k", 1).into(),
+            kv_op(Verb::Lock, "k", 1).into(),
             create(3).into(),
-            session::Operation::End(id(3)).into(),
-            store::Operation::EndLockDelays(vec![("k".into(), Index(9))]),
+            session::Operation::Invalidate(id(3)).into(),
+            store::Operation::ExpireLockDelays(vec![("k".into(), Index(9))]),
             store::Operation::Transaction(steps),
         ],
     );
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/stored/locks.command");
-    let octets = std::fs::read(file).unwrap();
-    assert_eq!(stored::decode(&octets).unwrap(), command);
-    assert_eq!(stored::encode(&command), octets);
+    let bytes = std::fs::read(file).unwrap();
+    assert_eq!(stored::decode(&bytes).unwrap(), command);
+    assert_eq!(stored::encode(&command), bytes);
 }
 
 #[test]
-fn a_failed_transaction_takes_back_its_changes_of_the_catalog_and_the_sessions_that_they_ended() {
-    let mut store = locked();
+fn failed_transaction_rolls_back_catalog_and_sessions() {
+    let mut store = store_with_locks();
     let remove = CatalogStep {
         verb: Verb::Delete,
         entry: Deregistration::Node("n".parse().unwrap()),
@@ -275,9 +278,9 @@ fn a_failed_transaction_takes_back_its_changes_of_the_catalog_and_the_sessions_t
     };
     let steps = vec![
         Step::Catalog(remove.into()),
-        Step::Key(on(Verb::Get, "2", 0)),
+        Step::Key(kv_op(Verb::Get, "2", 0)),
     ];
-    let refusal = txn::Refusal(vec![(1, r#"key "2" doesn't exist"#.to_owned())]);
+    let refusal = txn::TxnFailures(vec![(1, r#"key "2" doesn't exist"#.to_owned())]);
     let outcome = store.apply(store::Operation::Transaction(steps));
     assert_eq!(outcome, Outcome::Refused(refusal.into()));
     let state = store.reader.state();
@@ -300,8 +303,8 @@ enum Action {
     /// Verb, key, session, and whether the operation uses the key's current index.
     Steps(Vec<(Verb, &'static str, u8, bool)>),
     Create(u8),
-    End(u8),
-    EndDelays,
+    Invalidate(u8),
+    ExpireDelays,
     Restore,
 }
 
@@ -312,23 +315,26 @@ impl Model {
 
     /// Returns the values that a step reads, or `None` if it fails.
     fn step(&mut self, operation: &Operation, now: u64) -> Option<Vec<u8>> {
-        let (key, by) = (&*operation.key, operation.value[0]);
+        let (key, session_number) = (&*operation.key, operation.value[0]);
         let old = self.keys.get(key).copied();
         let (holder, count) = old.map_or((None, 0), |it| (it.1, it.2));
         let is_current = self.index(key) == operation.index.0;
-        let may_lock = self.sessions.contains(&by) && !self.delayed.iter().any(|it| it == key);
-        let demand = |holds: bool| holds.then(Vec::new);
+        let may_lock =
+            self.sessions.contains(&session_number) && !self.delayed.iter().any(|it| it == key);
+        let require = |holds: bool| holds.then(Vec::new);
         let (holder, count) = match operation.verb {
             Verb::Set => (holder, 0),
             Verb::Cas => is_current.then_some((holder, 0))?,
-            Verb::Lock if holder == Some(by) => (holder, count),
-            Verb::Lock => (holder.is_none() && may_lock).then_some((Some(by), count + 1))?,
-            Verb::Unlock => (holder == Some(by)).then_some((None, count))?,
+            Verb::Lock if holder == Some(session_number) => (holder, count),
+            Verb::Lock => {
+                (holder.is_none() && may_lock).then_some((Some(session_number), count + 1))?
+            }
+            Verb::Unlock => (holder == Some(session_number)).then_some((None, count))?,
             Verb::DeleteCas if old.is_some() && !is_current => return None,
             Verb::Delete | Verb::DeleteCas | Verb::DeleteTree => {
                 let is_tree = operation.verb == Verb::DeleteTree;
                 (self.keys).retain(|name, _| name != key && !(is_tree && name.starts_with(key)));
-                return demand(true);
+                return require(true);
             }
             Verb::Get => return Some(vec![old?.0]),
             Verb::GetOrEmpty => return Some(Vec::from_iter(old.map(|it| it.0))),
@@ -336,19 +342,19 @@ impl Model {
                 let below = self.keys.iter().filter(|(name, _)| name.starts_with(key));
                 return Some(below.map(|(_, it)| it.0).collect());
             }
-            Verb::CheckIndex => return demand(old.is_some() && is_current),
-            Verb::CheckSession => return demand(holder == Some(by)),
-            Verb::CheckNotExists => return demand(old.is_none()),
+            Verb::CheckIndex => return require(old.is_some() && is_current),
+            Verb::CheckSession => return require(holder == Some(session_number)),
+            Verb::CheckNotExists => return require(old.is_none()),
         };
-        if old.is_none_or(|old| (old.0, old.1, old.2) != (by, holder, count)) {
+        if old.is_none_or(|old| (old.0, old.1, old.2) != (session_number, holder, count)) {
             let indexes = [old.map_or(now, |it| it.3[0]), now];
             self.keys
-                .insert(key.to_owned(), (by, holder, count, indexes));
+                .insert(key.to_owned(), (session_number, holder, count, indexes));
         }
-        demand(true)
+        require(true)
     }
 
-    fn end(&mut self, number: u8, now: u64) {
+    fn invalidate(&mut self, number: u8, now: u64) {
         self.sessions.retain(|it| *it != number);
         self.keys.retain(|key, entry| {
             let is_held = entry.1 == Some(number);
@@ -362,15 +368,15 @@ impl Model {
 
     /// Applies the steps to the model and to `store`, and compares the failures and the values
     /// read.
-    fn transact(&mut self, steps: &[(Verb, &str, u8, bool)], store: &mut Store) {
+    fn transact(&mut self, steps: &[(Verb, &str, u8, bool)], store: &mut TestStore) {
         let (mut next, now) = (self.clone(), store.writer.applied().next().0);
         let (mut operations, mut failed, mut read) = (Vec::new(), Vec::new(), Vec::new());
-        for (place, &(verb, key, session, is_current)) in steps.iter().enumerate() {
-            let mut operation = on(verb, key, session);
+        for (position, &(verb, key, session, is_current)) in steps.iter().enumerate() {
+            let mut operation = kv_op(verb, key, session);
             operation.index = Index(if is_current { next.index(key) } else { 1 });
             match next.step(&operation, now) {
                 Some(values) => read.extend(values),
-                None => failed.push(place),
+                None => failed.push(position),
             }
             operations.push(Step::Key(operation));
         }
@@ -383,14 +389,14 @@ impl Model {
                 assert_eq!((failed, read), (Vec::new(), values.collect()));
                 *self = next;
             }
-            Outcome::Refused(store::Refusal::Transaction(txn::Refusal(failures))) => {
+            Outcome::Refused(store::StoreError::Transaction(txn::TxnFailures(failures))) => {
                 assert_eq!(failed, failures.iter().map(|it| it.0).collect::<Vec<_>>());
             }
             Outcome::Refused(other) => panic!("{other}"),
         }
     }
 
-    fn act(&mut self, action: Action, store: &mut Store) {
+    fn act(&mut self, action: Action, store: &mut TestStore) {
         match action {
             Action::Steps(steps) => self.transact(&steps, store),
             Action::Create(number) if self.sessions.contains(&number) => {}
@@ -398,30 +404,30 @@ impl Model {
                 self.sessions.push(number);
                 store.apply(create(number));
             }
-            Action::End(number) => {
-                store.apply(session::Operation::End(id(number)));
-                self.end(number, store.writer.applied().0);
+            Action::Invalidate(number) => {
+                store.apply(session::Operation::Invalidate(id(number)));
+                self.invalidate(number, store.writer.applied().0);
             }
-            Action::EndDelays => {
+            Action::ExpireDelays => {
                 let state = store.reader.state();
-                let delays = state.keys.delays.list("");
+                let delays = state.kv.delays.list("");
                 let delays = delays.map(|(key, row)| (key.into(), row.modify_index));
-                store.apply(store::Operation::EndLockDelays(delays.collect()));
+                store.apply(store::Operation::ExpireLockDelays(delays.collect()));
                 self.delayed.clear();
             }
-            Action::Restore => *store = Store::restored(&store.snapshot()),
+            Action::Restore => *store = TestStore::restored(&store.snapshot()),
         }
     }
 }
 
-fn values_of(found: Found) -> Vec<u8> {
+fn values_of(found: StepResult) -> Vec<u8> {
     match found {
-        Found::Key(_, row) => row.value.value.to_vec(),
-        Found::Tree(prefix, all) => all
+        StepResult::Key(_, row) => row.value.value.to_vec(),
+        StepResult::Tree(prefix, all) => all
             .list(&prefix)
             .map(|(_, row)| row.value.value[0])
             .collect(),
-        Found::Catalog(..) => Vec::new(),
+        StepResult::Catalog(..) => Vec::new(),
     }
 }
 
@@ -436,8 +442,8 @@ fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
         12 => vec(step, 0..4).prop_map(Action::Steps),
         4 => (1..=3_u8).prop_map(Action::Create),
-        2 => (1..=3_u8).prop_map(Action::End),
-        1 => Just(Action::EndDelays),
+        2 => (1..=3_u8).prop_map(Action::Invalidate),
+        1 => Just(Action::ExpireDelays),
         1 => Just(Action::Restore),
     ]
 }
@@ -449,8 +455,8 @@ proptest! {
     /// advances.
     #[test]
     fn keys_behave_as_a_plain_map(actions in vec(any_action(), 1..60)) {
-        let (mut model, mut store) = (Model::default(), Store::new());
-        let scopes = KEYS.iter().flat_map(|key| [Entries::one(key), Entries::below(key)]);
+        let (mut model, mut store) = (Model::default(), TestStore::new());
+        let scopes = KEYS.iter().flat_map(|key| [Entries::name_scope(key), Entries::prefix_scope(key)]);
         let scopes: Vec<store::Scope> = scopes.map(Into::into).collect();
         for action in actions {
             let (before, keys_before) = (store.reader.state(), model.keys.clone());
@@ -459,20 +465,20 @@ proptest! {
             model.act(action, &mut store);
 
             let state = store.reader.state();
-            let rows = state.keys.entries.list("").map(|(key, Row { value, modify_index })| {
+            let rows = state.kv.entries.list("").map(|(key, Row { value, modify_index })| {
                 let holder = (1..=3).find(|it| value.session == Some(id(*it)));
                 let indexes = [value.create_index.0, modify_index.0];
                 (key.to_owned(), (value.value[0], holder, value.lock_index, indexes))
             });
             prop_assert_eq!(&rows.collect::<BTreeMap<_, _>>(), &model.keys);
             let held = model.keys.values().filter(|it| it.1.is_some());
-            prop_assert_eq!(state.keys.lock_count(), held.count());
-            for (place, (scope, watcher)) in scopes.iter().zip(&mut watchers).enumerate() {
+            prop_assert_eq!(state.kv.lock_count(), held.count());
+            for (position, (scope, watcher)) in scopes.iter().zip(&mut watchers).enumerate() {
                 let (old, new) = (before.index_of(scope), state.index_of(scope));
                 prop_assert!(old <= new);
                 prop_assert_eq!(watcher.changed().now_or_never().is_some(), old < new);
-                let key = KEYS[place / 2];
-                let sees = |(name, _): &(&String, _)| *name == key || place % 2 == 1 && name.starts_with(key);
+                let key = KEYS[position / 2];
+                let sees = |(name, _): &(&String, _)| *name == key || position % 2 == 1 && name.starts_with(key);
                 let differs = keys_before.iter().filter(sees).ne(model.keys.iter().filter(sees));
                 // Several steps may create a key and delete it again.
                 prop_assert!(differs == (old < new) || !is_single && !differs, "{:?}", scope);

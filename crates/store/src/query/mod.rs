@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use herald_types::Index;
 
-use super::change::{At, Names};
+use super::change::{ApplyContext, NameScope};
 use super::session::{SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value};
@@ -22,9 +22,9 @@ pub(super) const PUT: u16 = 20;
 pub(super) const DELETE: u16 = 21;
 
 /// Maximum number of queries in a datacenter.
-pub const COUNT_MAX: u64 = 10_000;
+pub const MAX_QUERIES: u64 = 10_000;
 /// Maximum length of a query name, in bytes. Templates do not match longer names either.
-pub const NAME_OCTETS_MAX: usize = 512;
+pub const MAX_NAME_BYTES: usize = 512;
 
 /// All prepared queries.
 #[derive(Clone, Debug, Default)]
@@ -70,7 +70,7 @@ pub enum Operation {
 
 /// Why a query operation was rejected. Sent between servers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum PreparedQueryError {
     /// No query has the id.
     #[error("Cannot modify non-existent prepared query: '{0}'")]
     Missing(Arc<str>),
@@ -105,8 +105,8 @@ impl Query {
 
 impl Queries {
     /// Returns the scope of all queries, for a blocking query.
-    pub fn scope() -> Names {
-        Table::<PUT, ()>::below("")
+    pub fn scope() -> NameScope {
+        Table::<PUT, ()>::prefix_scope("")
     }
 
     /// Returns the number of queries.
@@ -126,8 +126,8 @@ impl Queries {
 
     /// Finds the query with this name, ignoring case, or else the template with the longest
     /// matching prefix.
-    pub fn named(&self, name: &str) -> Option<&QueryRow> {
-        if name.len() > NAME_OCTETS_MAX {
+    pub fn find_by_name(&self, name: &str) -> Option<&QueryRow> {
+        if name.len() > MAX_NAME_BYTES {
             return None;
         }
         let name = name.to_ascii_lowercase();
@@ -149,17 +149,17 @@ impl Queries {
         &mut self,
         operation: Operation,
         sessions: &Sessions,
-        at: &mut At<'_>,
-    ) -> Result<(), Refusal> {
+        ctx: &mut ApplyContext<'_>,
+    ) -> Result<(), PreparedQueryError> {
         let existing = |id: &Arc<str>| match self.by_id.get(id) {
             Some(row) => Ok(row.value.clone()),
-            None => Err(Refusal::Missing(Arc::clone(id))),
+            None => Err(PreparedQueryError::Missing(Arc::clone(id))),
         };
         let (query, create_index) = match operation {
             Operation::Create(_, limit) if self.count() as u64 >= limit => {
-                return Err(Refusal::Full(limit));
+                return Err(PreparedQueryError::Full(limit));
             }
-            Operation::Create(query, _) => (query, at.index),
+            Operation::Create(query, _) => (query, ctx.index),
             Operation::Update(mut query) => {
                 let (old, create_index) = existing(&query.id)?;
                 query.creator = Arc::clone(&old.creator);
@@ -168,53 +168,55 @@ impl Queries {
                 }
                 (query, create_index)
             }
-            Operation::Delete(id) => return existing(&id).map(|_| self.remove(&id, at)),
+            Operation::Delete(id) => return existing(&id).map(|_| self.remove(&id, ctx)),
         };
         self.validate(&query, sessions)?;
         let id = Arc::clone(&query.id);
         // An update may give the query another name.
-        self.remove(&id, at);
+        self.remove(&id, ctx);
         if let Some(name) = query.name_key() {
-            self.ids.put(&name, Arc::clone(&id), at);
+            self.ids.put(&name, Arc::clone(&id), ctx);
         }
-        self.by_id.put(&id, (query, create_index), at);
+        self.by_id.put(&id, (query, create_index), ctx);
         Ok(())
     }
 
     /// Deletes the queries of an invalidated session. There are few queries, so they are not
     /// indexed by session.
-    pub(super) fn end_session(&mut self, session: SessionId, at: &mut At<'_>) {
+    pub(super) fn remove_for_session(&mut self, session: SessionId, ctx: &mut ApplyContext<'_>) {
         let queries = self.all().map(|row| &row.value.0);
         let bound = queries.filter(|query| query.session == Some(session));
         let ids: Vec<_> = bound.map(|query| Arc::clone(&query.id)).collect();
         for id in ids {
-            self.remove(&id, at);
+            self.remove(&id, ctx);
         }
     }
 
-    fn validate(&self, query: &Query, sessions: &Sessions) -> Result<(), Refusal> {
+    fn validate(&self, query: &Query, sessions: &Sessions) -> Result<(), PreparedQueryError> {
         let name = || Arc::clone(&query.name);
         let holder = query.name_key().and_then(|key| self.ids.get(&key));
         if holder.is_some_and(|holder| holder.value != query.id) {
             return Err(match &*query.name {
-                "" => Refusal::SecondCatchAll,
-                _ => Refusal::NameTaken(name()),
+                "" => PreparedQueryError::SecondCatchAll,
+                _ => PreparedQueryError::NameTaken(name()),
             });
         }
         if self.find(&query.name).is_some() {
-            return Err(Refusal::NameIsId(name()));
+            return Err(PreparedQueryError::NameIsId(name()));
         }
         match query.session {
-            Some(id) if sessions.find(id).is_none() => Err(Refusal::Session(id.to_string())),
+            Some(id) if sessions.find(id).is_none() => {
+                Err(PreparedQueryError::Session(id.to_string()))
+            }
             _ => Ok(()),
         }
     }
 
-    fn remove(&mut self, id: &str, at: &mut At<'_>) {
+    fn remove(&mut self, id: &str, ctx: &mut ApplyContext<'_>) {
         if let Some(name) = self.by_id.get(id).and_then(|row| row.value.0.name_key()) {
-            self.ids.remove(&name, at);
+            self.ids.remove(&name, ctx);
         }
-        self.by_id.remove(id, at);
+        self.by_id.remove(id, ctx);
     }
 }
 
@@ -249,13 +251,13 @@ impl Operation {
 }
 
 impl Value for (Query, Index) {
-    fn heap_octets(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         self.0.name.len() + self.0.definition.len()
     }
 }
 
 impl Value for Arc<str> {
-    fn heap_octets(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         self.len()
     }
 }

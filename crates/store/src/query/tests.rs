@@ -57,11 +57,14 @@ fn filled() -> Writer {
 }
 
 fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
-    state.queries.named(name).map_or("", |row| &row.value.0.id)
+    state
+        .queries
+        .find_by_name(name)
+        .map_or("", |row| &row.value.0.id)
 }
 
 #[test]
-fn a_whole_name_wins_and_then_the_longest_prefix_of_a_template() {
+fn exact_name_wins_over_longest_template_prefix() {
     let state = filled().state();
     let names = [
         "GEO-db",
@@ -79,7 +82,7 @@ fn a_whole_name_wins_and_then_the_longest_prefix_of_a_template() {
 }
 
 #[test]
-fn a_refusal_changes_nothing() {
+fn rejected_operation_changes_nothing() {
     let mut writer = filled();
     let before = format!("{:?}", writer.state().queries);
     for (operation, text) in [
@@ -113,7 +116,7 @@ fn a_refusal_changes_nothing() {
 }
 
 #[test]
-fn an_update_frees_the_old_name_and_moves_the_index_only_if_it_changes_something() {
+fn update_frees_old_name_and_advances_index_only_on_change() {
     let mut writer = filled();
     for _ in 0..2 {
         assert_eq!(apply(&mut writer, Operation::Update(query("4", "db"))), "");
@@ -126,7 +129,7 @@ fn an_update_frees_the_old_name_and_moves_the_index_only_if_it_changes_something
 }
 
 #[test]
-fn a_query_needs_its_session_and_goes_with_it() {
+fn query_requires_its_session_and_is_deleted_with_it() {
     let (mut writer, id) = (filled(), SessionId::random());
     let bound = Query {
         session: Some(id),
@@ -157,18 +160,18 @@ fn a_query_needs_its_session_and_goes_with_it() {
     apply(&mut writer, catalog::Operation::from(registration));
     apply(&mut writer, session::Operation::Create(session.into()));
     assert_eq!(apply(&mut writer, create(bound)), "");
-    apply(&mut writer, session::Operation::End(id));
+    apply(&mut writer, session::Operation::Invalidate(id));
     let state = writer.state();
     assert_eq!((state.queries.count(), id_of(&state, "mine")), (4, "1"));
 }
 
 #[test]
-fn queries_come_back_from_a_snapshot() {
+fn queries_survive_a_snapshot() {
     let mut writer = filled();
     apply(&mut writer, Operation::Delete("3".into()));
-    let (state, mut octets) = (writer.state(), Vec::new());
-    snapshot::write(&state, &mut octets).unwrap();
-    let read = snapshot::read(&mut &octets[..]).unwrap();
+    let (state, mut bytes) = (writer.state(), Vec::new());
+    snapshot::write(&state, &mut bytes).unwrap();
+    let read = snapshot::read(&mut &bytes[..]).unwrap();
     assert_eq!(
         format!("{:?}", read.queries),
         format!("{:?}", state.queries)
@@ -177,7 +180,7 @@ fn queries_come_back_from_a_snapshot() {
 }
 
 #[test]
-fn operations_keep_their_stored_form() {
+fn operation_encoding_is_stable() {
     for (operation, expected) in [
         (
             create(template("1", "a")),
@@ -190,9 +193,9 @@ fn operations_keep_their_stored_form() {
         (Operation::Delete("1".into()), &[21, 2, 1, b'1']),
     ] {
         let command = Command::new(0, [operation]);
-        let octets = stored::encode(&command);
+        let bytes = stored::encode(&command);
         // The header and request ID precede the operation, and the checksum follows it.
-        assert_eq!(&octets[24..octets.len() - 4], expected);
-        assert_eq!(stored::decode(&octets), Ok(command));
+        assert_eq!(&bytes[24..bytes.len() - 4], expected);
+        assert_eq!(stored::decode(&bytes), Ok(command));
     }
 }

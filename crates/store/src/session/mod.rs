@@ -15,15 +15,15 @@ use uuid::Uuid;
 use herald_types::{CheckId, NodeIdError, NodeName, Status};
 
 use super::catalog::{Catalog, NodeEvent};
-use super::change::{At, Names};
+use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record, stored_as};
-use super::table::{AnyTable, Row, Table, Value, row_octets};
+use super::table::{AnyTable, Row, Table, Value, row_bytes};
 
 /// The kind of an [`Operation`].
 pub(super) const KIND: u16 = 18;
 
 type ById = Table<19, Session, 1_024>;
-/// An index of the sessions that depend on a node or a check; see [`dependency`].
+/// An index of the sessions that depend on a node or a check; see [`dependency_prefix`].
 type Dependents = Table<23, (), 1_024>;
 
 /// All sessions.
@@ -78,12 +78,12 @@ pub enum Operation {
     /// Adds a session.
     Create(Box<Session>),
     /// Invalidates a session. A missing session is not an error.
-    End(SessionId),
+    Invalidate(SessionId),
 }
 
 /// Why a session was not created. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum SessionError {
     /// The node is not in the catalog.
     #[error("Missing node registration")]
     MissingNode,
@@ -113,9 +113,9 @@ impl FromStr for SessionId {
 
 impl Session {
     /// Estimates the memory that the session takes, in octets.
-    pub fn octets(&self) -> u64 {
-        let names = self.dependencies().map(|name| row_octets(name.len()));
-        row_octets(self.heap_octets()) + names.sum::<u64>()
+    pub fn bytes(&self) -> u64 {
+        let names = self.dependencies().map(|name| row_bytes(name.len()));
+        row_bytes(self.heap_bytes()) + names.sum::<u64>()
     }
 
     fn all_checks(&self) -> impl Iterator<Item = &CheckId> {
@@ -126,12 +126,12 @@ impl Session {
     /// Returns the session's row names in [`Dependents`].
     fn dependencies(&self) -> impl Iterator<Item = String> {
         let checks = self.all_checks().map(CheckId::as_str).chain([""]);
-        checks.map(|check| format!("{}{}", dependency(&self.node, check), self.id))
+        checks.map(|check| format!("{}{}", dependency_prefix(&self.node, check), self.id))
     }
 }
 
 impl Value for Session {
-    fn heap_octets(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         let checks = self
             .all_checks()
             .map(|id| size_of::<u128>() + id.as_str().len());
@@ -141,13 +141,16 @@ impl Value for Session {
 
 impl Sessions {
     /// Returns the scope of one session, or of all, for a blocking query.
-    pub fn scope_of(id: Option<SessionId>) -> Names {
-        id.map_or_else(|| ById::below(""), |id| ById::one(&id.to_string()))
+    pub fn scope_of(id: Option<SessionId>) -> NameScope {
+        id.map_or_else(
+            || ById::prefix_scope(""),
+            |id| ById::name_scope(&id.to_string()),
+        )
     }
 
     /// Returns the scope of a node's sessions, for a blocking query.
-    pub fn scope_of_node(node: &NodeName) -> Names {
-        Dependents::below(&dependency(node, ""))
+    pub fn node_scope(node: &NodeName) -> NameScope {
+        Dependents::prefix_scope(&dependency_prefix(node, ""))
     }
 
     /// Finds a session.
@@ -162,7 +165,7 @@ impl Sessions {
     }
 
     /// Returns the IDs of a node's sessions, in order.
-    pub fn of_node(&self, node: &NodeName) -> Vec<SessionId> {
+    pub fn ids_for_node(&self, node: &NodeName) -> Vec<SessionId> {
         self.depending_on(node, "")
     }
 
@@ -172,8 +175,8 @@ impl Sessions {
     }
 
     /// Estimates the memory of all sessions, in octets.
-    pub fn octets(&self) -> u64 {
-        self.by_id.octets() + self.dependents.octets()
+    pub fn bytes(&self) -> u64 {
+        self.by_id.bytes() + self.dependents.bytes()
     }
 
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
@@ -188,45 +191,49 @@ impl Sessions {
         &mut self,
         session: Session,
         catalog: &Catalog,
-        at: &mut At<'_>,
-    ) -> Result<(), Refusal> {
-        let node = catalog.node(&session.node).ok_or(Refusal::MissingNode)?;
+        ctx: &mut ApplyContext<'_>,
+    ) -> Result<(), SessionError> {
+        let node = catalog
+            .node(&session.node)
+            .ok_or(SessionError::MissingNode)?;
         for id in session.all_checks() {
             match node.check(id).map(|entry| entry.check.status) {
-                None => return Err(Refusal::MissingCheck(id.to_string())),
-                Some(Status::Critical) => return Err(Refusal::CriticalCheck(id.to_string())),
+                None => return Err(SessionError::MissingCheck(id.to_string())),
+                Some(Status::Critical) => return Err(SessionError::CriticalCheck(id.to_string())),
                 Some(Status::Passing | Status::Warning) => {}
             }
         }
         for name in session.dependencies() {
-            self.dependents.put(&name, (), at);
+            self.dependents.put(&name, (), ctx);
         }
-        self.by_id.put(&session.id.to_string(), session, at);
+        self.by_id.put(&session.id.to_string(), session, ctx);
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, id: SessionId, at: &mut At<'_>) -> Option<Session> {
+    pub(super) fn remove(&mut self, id: SessionId, ctx: &mut ApplyContext<'_>) -> Option<Session> {
         let session = self.find(id)?.value.clone();
         for name in session.dependencies() {
-            self.dependents.remove(&name, at);
+            self.dependents.remove(&name, ctx);
         }
-        self.by_id.remove(&id.to_string(), at);
+        self.by_id.remove(&id.to_string(), ctx);
         Some(session)
     }
 
     /// Returns the sessions that a catalog event invalidates.
-    pub(super) fn ended_by(&self, event: &NodeEvent) -> Vec<SessionId> {
+    pub(super) fn invalidated_by(&self, event: &NodeEvent) -> Vec<SessionId> {
         match event {
             _ if self.count() == 0 => Vec::new(),
             // Names compare case-insensitively, so this rename only changed the letter case.
             NodeEvent::Renamed { from, to } if from == to => Vec::new(),
-            NodeEvent::Removed(node) | NodeEvent::Renamed { from: node, .. } => self.of_node(node),
+            NodeEvent::Removed(node) | NodeEvent::Renamed { from: node, .. } => {
+                self.ids_for_node(node)
+            }
             NodeEvent::CheckLost(node, check) => self.depending_on(node, check.as_str()),
         }
     }
 
     fn depending_on(&self, node: &NodeName, check: &str) -> Vec<SessionId> {
-        let prefix = dependency(node, check);
+        let prefix = dependency_prefix(node, check);
         let names = self.dependents.list(&prefix);
         names
             .filter_map(|(name, _)| name[prefix.len()..].parse().ok())
@@ -236,7 +243,7 @@ impl Sessions {
 
 /// Returns the row prefix of the sessions that depend on a check. An empty check stands for the
 /// node itself.
-fn dependency(node: &NodeName, check: &str) -> String {
+fn dependency_prefix(node: &NodeName, check: &str) -> String {
     // Including the lengths ensures that no pair of names is a prefix of another pair.
     let lengths = (node.as_str().len(), check.len());
     format!("{}:{}:{node}{check}", lengths.0, lengths.1).to_ascii_lowercase()
@@ -263,14 +270,14 @@ impl Stored for Operation {
     fn put(&self, out: &mut Encoder) {
         match self {
             Self::Create(session) => (0_u16, session.clone()).put(out),
-            Self::End(id) => (1_u16, *id).put(out),
+            Self::Invalidate(id) => (1_u16, *id).put(out),
         }
     }
 
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match u16::take(from)? {
             0 => from.required().map(Self::Create),
-            1 => from.required().map(Self::End),
+            1 => from.required().map(Self::Invalidate),
             number => Err(StoredError::newer("operation on a session", number)),
         }
     }

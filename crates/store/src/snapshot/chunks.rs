@@ -2,7 +2,7 @@
 //! `{section u16, version u16, length u32, payload, crc32c u32}`, little endian.
 //!
 //! The concatenated payloads of a section's chunks are its entries. An entry may span chunks, so
-//! that no chunk exceeds [`CHUNK_OCTETS_MAX`].
+//! that no chunk exceeds [`MAX_CHUNK_BYTES`].
 
 use std::io::{self, Read};
 
@@ -11,17 +11,17 @@ use crate::stored::{Decoder, Encoder, Record, StoredError};
 use super::error::SnapshotError;
 
 /// The magic number at the start of a snapshot.
-const MARK: [u8; 8] = *b"herald\x1aS";
+const MAGIC: [u8; 8] = *b"herald\x1aS";
 /// The version of the framing.
 const FORMAT: u16 = 1;
 /// Version of every section.
 const VERSION: u16 = 1;
 /// Size of a chunk header: section, version and length.
-const HEAD_OCTETS: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// Size of the checksum after a chunk.
-const CHECKSUM_OCTETS: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 /// Maximum payload of a chunk, excluding header and checksum.
-const CHUNK_OCTETS_MAX: usize = 1 << 20;
+const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 /// A section number. Sections are written in ascending order, and numbers are never reused.
 pub(crate) type Section = u16;
@@ -39,7 +39,7 @@ pub(crate) struct ChunkWriter<'a, W> {
 
 impl<'a, W: io::Write> ChunkWriter<'a, W> {
     pub(super) fn start(out: &'a mut W) -> io::Result<Self> {
-        out.write_all(&MARK)?;
+        out.write_all(&MAGIC)?;
         out.write_all(&FORMAT.to_le_bytes())?;
         Ok(Self {
             out,
@@ -49,16 +49,16 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     }
 
     /// Adds an entry, whose fields `fill` writes.
-    pub(crate) fn entry(
+    pub(crate) fn write_entry(
         &mut self,
         section: Section,
         fill: impl FnOnce(&mut Record<'_>),
     ) -> io::Result<()> {
-        self.put(section, |out| out.record(fill))
+        self.write_record(section, |out| out.record(fill))
     }
 
     /// Adds an entry, which `put` writes as one record.
-    pub(super) fn put(
+    pub(super) fn write_record(
         &mut self,
         section: Section,
         put: impl FnOnce(&mut Encoder),
@@ -68,8 +68,8 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
             self.section = section;
         }
         put(&mut self.pending);
-        while self.pending.len() >= CHUNK_OCTETS_MAX {
-            self.chunk(CHUNK_OCTETS_MAX)?;
+        while self.pending.len() >= MAX_CHUNK_BYTES {
+            self.write_chunk(MAX_CHUNK_BYTES)?;
         }
         Ok(())
     }
@@ -83,21 +83,21 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     fn flush(&mut self) -> io::Result<()> {
         match self.pending.len() {
             0 => Ok(()),
-            count => self.chunk(count),
+            count => self.write_chunk(count),
         }
     }
 
-    fn chunk(&mut self, count: usize) -> io::Result<()> {
-        let octets = self.pending.drain(count);
-        let length = u32::try_from(octets.len()).expect("a chunk is no longer than 1 MiB");
-        let mut head = Encoder::default();
-        head.raw(&self.section.to_le_bytes());
-        head.raw(&VERSION.to_le_bytes());
-        head.raw(&length.to_le_bytes());
-        let head = head.into_octets();
-        let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), &octets);
-        self.out.write_all(&head)?;
-        self.out.write_all(&octets)?;
+    fn write_chunk(&mut self, count: usize) -> io::Result<()> {
+        let bytes = self.pending.drain(count);
+        let length = u32::try_from(bytes.len()).expect("a chunk is no longer than 1 MiB");
+        let mut header = Encoder::default();
+        header.raw(&self.section.to_le_bytes());
+        header.raw(&VERSION.to_le_bytes());
+        header.raw(&length.to_le_bytes());
+        let header = header.into_bytes();
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), &bytes);
+        self.out.write_all(&header)?;
+        self.out.write_all(&bytes)?;
         self.out.write_all(&checksum.to_le_bytes())
     }
 }
@@ -107,103 +107,113 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
 pub(super) struct ChunkReader<'a, R> {
     input: &'a mut R,
     /// The offset of the current chunk.
-    at: u64,
+    chunk_offset: u64,
     /// The number of bytes read so far.
-    read: u64,
+    bytes_read: u64,
 }
 
 impl<'a, R: Read> ChunkReader<'a, R> {
     pub(super) fn start(input: &'a mut R) -> Result<Self, SnapshotError> {
         let mut reader = Self {
             input,
-            at: 0,
-            read: 0,
+            chunk_offset: 0,
+            bytes_read: 0,
         };
-        let mark = match reader.array() {
+        let magic = match reader.array() {
             // A file of another type may be shorter than the magic number.
-            Err(SnapshotError::Cut { .. }) => return Err(SnapshotError::Foreign),
-            mark => mark?,
+            Err(SnapshotError::Truncated { .. }) => return Err(SnapshotError::NotASnapshot),
+            magic => magic?,
         };
-        if mark != MARK {
-            return Err(SnapshotError::Foreign);
+        if magic != MAGIC {
+            return Err(SnapshotError::NotASnapshot);
         }
         let format = u16::from_le_bytes(reader.array()?);
         if format == 0 {
-            return Err(SnapshotError::Foreign);
+            return Err(SnapshotError::NotASnapshot);
         }
-        newer("format of the snapshot", format, format > FORMAT)?;
+        reject_if_unknown("format of the snapshot", format, format > FORMAT)?;
         Ok(reader)
     }
 
     /// Appends the next chunk's payload to `pending`, which is empty unless an entry of `section`
     /// continues in that chunk. Returns the chunk's section.
-    pub(super) fn next(
+    pub(super) fn read_chunk(
         &mut self,
         pending: &mut Vec<u8>,
         section: Section,
         is_known: impl Fn(Section) -> bool,
     ) -> Result<Section, SnapshotError> {
-        self.at = self.read;
-        let head: [u8; HEAD_OCTETS] = self.array()?;
-        let mut fields = Decoder::new(&head, 0);
-        let failed = |cause| SnapshotError::Damaged { at: self.at, cause };
+        self.chunk_offset = self.bytes_read;
+        let header: [u8; HEADER_BYTES] = self.array()?;
+        let mut fields = Decoder::new(&header, 0);
+        let failed = |cause| SnapshotError::Damaged {
+            at: self.chunk_offset,
+            cause,
+        };
         let number = fields.array().map(u16::from_le_bytes).map_err(failed)?;
         let version = fields.array().map(u16::from_le_bytes).map_err(failed)?;
         let length = fields.array().map(u32::from_le_bytes).map_err(failed)?;
         let length = usize::try_from(length).ok();
-        let length = length.filter(|length| *length <= CHUNK_OCTETS_MAX);
+        let length = length.filter(|length| *length <= MAX_CHUNK_BYTES);
         let too_long = || fields.malformed("a chunk is longer than 1 MiB");
         let length = length.ok_or_else(|| failed(too_long()))?;
         let start = pending.len();
-        self.octets(length, pending)?;
-        let expected = u32::from_le_bytes(self.array::<CHECKSUM_OCTETS>()?);
-        let octets = pending.get(start..).unwrap_or_default();
-        let found = crc32c::crc32c_append(crc32c::crc32c(&head), octets);
+        self.read_into(length, pending)?;
+        let expected = u32::from_le_bytes(self.array::<CHECKSUM_BYTES>()?);
+        let bytes = pending.get(start..).unwrap_or_default();
+        let found = crc32c::crc32c_append(crc32c::crc32c(&header), bytes);
         if found != expected {
-            return Err(self.failed(StoredError::Checksum { expected, found }));
+            return Err(self.chunk_error(StoredError::Checksum { expected, found }));
         }
         // Check these after the checksum, so that damage is not mistaken for a later release.
 
-        newer("section of the snapshot", number, !is_known(number))?;
-        newer("version of a section", version, version != VERSION)?;
+        reject_if_unknown("section of the snapshot", number, !is_known(number))?;
+        reject_if_unknown("version of a section", version, version != VERSION)?;
         if number == section || number > section && start == 0 {
             return Ok(number);
         }
         let what = "a section ends within an entry, or comes too late";
-        Err(SnapshotError::Broken { what })
+        Err(SnapshotError::Inconsistent { what })
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
-        let mut octets = Vec::with_capacity(N);
-        self.octets(N, &mut octets)?;
-        let octets = octets.try_into();
-        octets.map_err(|_| SnapshotError::Cut { octets: self.read })
+        let mut bytes = Vec::with_capacity(N);
+        self.read_into(N, &mut bytes)?;
+        let bytes = bytes.try_into();
+        bytes.map_err(|_| SnapshotError::Truncated {
+            bytes: self.bytes_read,
+        })
     }
 
     /// Appends `count` bytes to the buffer, which grows with the bytes received and not with the
     /// declared length.
-    fn octets(&mut self, count: usize, kept: &mut Vec<u8>) -> Result<(), SnapshotError> {
+    fn read_into(&mut self, count: usize, buffer: &mut Vec<u8>) -> Result<(), SnapshotError> {
         let count = u64::try_from(count).unwrap_or(u64::MAX);
         let mut part = self.input.take(count);
-        let read = part.read_to_end(kept).map_err(SnapshotError::Read)?;
+        let read = part.read_to_end(buffer).map_err(SnapshotError::Read)?;
         let read = u64::try_from(read).unwrap_or(u64::MAX);
-        self.read += read;
+        self.bytes_read += read;
         if read < count {
-            return Err(SnapshotError::Cut { octets: self.read });
+            return Err(SnapshotError::Truncated {
+                bytes: self.bytes_read,
+            });
         }
         Ok(())
     }
 
     /// Converts an error in the current chunk into a snapshot error.
-    pub(super) fn failed(&self, cause: StoredError) -> SnapshotError {
+    pub(super) fn chunk_error(&self, cause: StoredError) -> SnapshotError {
         match cause {
             StoredError::Newer { what, number } => SnapshotError::Newer { what, number },
-            cause => SnapshotError::Damaged { at: self.at, cause },
+            cause => SnapshotError::Damaged {
+                at: self.chunk_offset,
+                cause,
+            },
         }
     }
 }
 
-fn newer(what: &'static str, number: u16, unknown: bool) -> Result<(), SnapshotError> {
+fn reject_if_unknown(what: &'static str, number: u16, unknown: bool) -> Result<(), SnapshotError> {
     if unknown {
         let number = number.into();
         return Err(SnapshotError::Newer { what, number });

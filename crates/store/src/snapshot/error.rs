@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::change::Broken;
+use crate::change::InvariantViolation;
 use crate::stored::StoredError;
 
 /// A snapshot could not be read. Nothing changed, and the same input will fail again.
@@ -13,12 +13,12 @@ pub enum SnapshotError {
     Read(#[source] io::Error),
     /// The input is not a snapshot.
     #[error("this is not a snapshot of the catalog")]
-    Foreign,
+    NotASnapshot,
     /// The input ends early.
-    #[error("the snapshot is cut off after {octets} octets")]
-    Cut {
+    #[error("the snapshot is cut off after {bytes} octets")]
+    Truncated {
         /// The number of bytes that were read.
-        octets: u64,
+        bytes: u64,
     },
     /// A later release wrote the snapshot, and this one cannot fully understand it.
     #[error("the snapshot needs a later release of herald: {what} ({number})")]
@@ -39,24 +39,24 @@ pub enum SnapshotError {
     },
     /// The entries contradict each other.
     #[error("the snapshot contradicts itself: {what}")]
-    Broken {
+    Inconsistent {
         /// The violated invariant.
         what: &'static str,
     },
 }
 
-impl From<Broken> for SnapshotError {
-    fn from(Broken(what): Broken) -> Self {
-        Self::Broken { what }
+impl From<InvariantViolation> for SnapshotError {
+    fn from(InvariantViolation(what): InvariantViolation) -> Self {
+        Self::Inconsistent { what }
     }
 }
 
 /// The message for a snapshot whose entries do not match its end section.
-pub(crate) const SHORT: &str = "its entries do not match the counts at its end";
+pub(crate) const COUNT_MISMATCH: &str = "its entries do not match the counts at its end";
 
 /// Failure to read an entry.
 #[derive(derive_more::From)]
 pub(crate) enum EntryError {
     Stored(StoredError),
-    Broken(Broken),
+    Invariant(InvariantViolation),
 }

@@ -19,14 +19,14 @@ use itertools::Itertools as _;
 
 use self::chunks::{ChunkReader, ChunkWriter, END, Section};
 pub use self::error::SnapshotError;
-use self::error::{EntryError, SHORT};
+use self::error::{COUNT_MISMATCH, EntryError};
 use super::State;
-use super::change::Broken;
+use super::change::InvariantViolation;
 use super::first_sections::{self, Entry, EntryDecoder, StateBuilder};
 use super::stored::{Decoder, Stored as _};
 
 /// The lowest number of a table that has its own section.
-const OWN_SECTION: Section = 16;
+const FIRST_TABLE_SECTION: Section = 16;
 
 /// Writes a snapshot of `state`. Writes are batched, so `out` need not be buffered.
 ///
@@ -35,14 +35,16 @@ const OWN_SECTION: Section = 16;
 pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let mut chunks = ChunkWriter::start(out)?;
     let mut counts = first_sections::write(state, &mut chunks)?;
-    let later = state.tables().filter(|table| table.number() >= OWN_SECTION);
-    for table in later.sorted_by_key(|table| table.number()) {
+    let generic = state
+        .tables()
+        .filter(|table| table.number() >= FIRST_TABLE_SECTION);
+    for table in generic.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
-            counts.later += 1;
-            chunks.entry(table.number(), fill)
+            counts.generic += 1;
+            chunks.write_entry(table.number(), fill)
         })?;
     }
-    chunks.put(END, |out| counts.put(out))?;
+    chunks.write_record(END, |out| counts.put(out))?;
     chunks.finish()
 }
 
@@ -55,78 +57,79 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
 /// # Errors
 /// [`SnapshotError`].
 pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> {
-    let (entries, queue) = mpsc::sync_channel(PORTIONS_MAX);
+    let (entries, queue) = mpsc::sync_channel(MAX_QUEUED_BATCHES);
     let from = &mut *input;
-    let both = thread::scope(|scope| {
+    let threaded = thread::scope(|scope| {
         let decoding = thread::Builder::new()
             .name("herald-decode".to_owned())
             .spawn_scoped(scope, move || {
-                decode(from, |portion| entries.send(portion).is_ok())
+                decode(from, |batch| entries.send(batch).is_ok())
             })
             .ok()?;
-        let mut reading = StateBuilder::default();
-        let read = queue.iter().try_for_each(|portion| reading.add(portion));
+        let mut builder = StateBuilder::default();
+        let read = queue.iter().try_for_each(|batch| builder.add(batch));
         // Dropping the queue stops the decoder after an error.
         drop(queue);
         let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
         let decoded = read.map_err(SnapshotError::from).and(decoded);
-        Some(decoded.and_then(|later| reading.finish(later)))
+        Some(decoded.and_then(|generic| builder.finish(generic)))
     });
-    both.unwrap_or_else(|| read_alone(input))
+    threaded.unwrap_or_else(|| read_single_threaded(input))
 }
 
 /// Reads a state without a second thread.
-pub(super) fn read_alone(input: &mut impl io::Read) -> Result<State, SnapshotError> {
-    let mut reading = StateBuilder::default();
+pub(super) fn read_single_threaded(input: &mut impl io::Read) -> Result<State, SnapshotError> {
+    let mut builder = StateBuilder::default();
     let mut read = Ok(());
-    let decoded = decode(input, |portion| {
-        read = reading.add(portion);
+    let decoded = decode(input, |batch| {
+        read = builder.add(batch);
         read.is_ok()
     });
     read?;
-    reading.finish(decoded?)
+    builder.finish(decoded?)
 }
 
 /// Maximum number of decoded batches, one per chunk, that may wait for the builder.
-const PORTIONS_MAX: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Passes the catalog's entries to the callback until it returns false. Returns a state with the
 /// generic tables.
 fn decode(
     input: &mut impl io::Read,
-    mut hand_on: impl FnMut(Vec<Entry>) -> bool,
+    mut consume: impl FnMut(Vec<Entry>) -> bool,
 ) -> Result<State, SnapshotError> {
     let mut chunks = ChunkReader::start(input)?;
     let mut decoding = EntryDecoder::default();
     let mut pending = Vec::new();
-    let (mut section, mut later) = (0, State::default());
+    let (mut section, mut generic) = (0, State::default());
     loop {
-        section = chunks.next(&mut pending, section, |number| {
-            first_sections::has(number) || later.tables().any(|table| table.number() == number)
+        section = chunks.read_chunk(&mut pending, section, |number| {
+            first_sections::reads_section(number)
+                || generic.tables().any(|table| table.number() == number)
         })?;
-        let failed = |cause| chunks.failed(cause);
+        let failed = |cause| chunks.chunk_error(cause);
         let mut from = Decoder::new(&pending, 0);
-        while let Some(mut entry) = from.whole_record().map_err(failed)? {
-            if section >= OWN_SECTION
-                && let Some(table) = later.tables_mut().find(|it| it.number() == section)
+        while let Some(mut entry) = from.next_complete_record().map_err(failed)? {
+            if section >= FIRST_TABLE_SECTION
+                && let Some(table) = generic.tables_mut().find(|it| it.number() == section)
             {
                 table.load(&mut entry).map_err(failed)?;
             }
-            let taken = decoding.take(section, &mut entry, later.annex_mut());
-            taken.map_err(|error| match error {
+            let result = decoding.decode(section, &mut entry, generic.node_extension_mut());
+            result.map_err(|error| match error {
                 EntryError::Stored(cause) => failed(cause),
-                EntryError::Broken(broken) => broken.into(),
+                EntryError::Invariant(broken) => broken.into(),
             })?;
         }
         // Retain a partial entry: it continues in the next chunk.
         let done = pending.len() - from.len();
         pending.drain(..done);
-        let wanted = hand_on(std::mem::take(&mut decoding.portion));
+        let wanted = consume(std::mem::take(&mut decoding.batch));
         if section == END && !pending.is_empty() {
-            return Err(Broken(SHORT).into());
+            return Err(InvariantViolation(COUNT_MISMATCH).into());
         }
         if section == END || !wanted {
-            return Ok(later);
+            return Ok(generic);
         }
     }
 }
@@ -138,7 +141,7 @@ impl State {
     /// # Panics
     /// Never, since writing to the hasher cannot fail.
     pub fn digest(&self) -> u64 {
-        let state = first_sections::comparable(self);
+        let state = first_sections::normalize(self);
         let mut digest = Digest(Digest::OFFSET_BASIS);
         write(&state, &mut digest).expect("writing to a hasher cannot fail");
         digest.0
@@ -154,11 +157,11 @@ impl Digest {
 }
 
 impl io::Write for Digest {
-    fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
-        for octet in octets {
-            self.0 = (self.0 ^ u64::from(*octet)).wrapping_mul(0x0000_0100_0000_01b3);
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        for byte in bytes {
+            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
-        Ok(octets.len())
+        Ok(bytes.len())
     }
     fn flush(&mut self) -> io::Result<()> {
         Ok(())

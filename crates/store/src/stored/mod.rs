@@ -13,23 +13,23 @@
 //! **Invariant**: nothing is allocated based on a declared length alone, and no input causes a
 //! panic.
 
+mod codec;
 mod model;
-mod octets;
 
 use bytes::Bytes;
 
 use herald_types::Timestamp;
 
-use super::{Command, KIND_NEWEST, Operation};
+use super::{Command, LATEST_KIND, Operation};
 
-pub(super) use octets::{Decoder, Encoder, Record, Stored, numbered, record, stored_as};
+pub(super) use codec::{Decoder, Encoder, Record, Stored, numbered, record, stored_as};
 
 /// The version of the command frame.
 const FORMAT: u16 = 1;
 /// Size of the header: format, kind and length.
-const HEAD_OCTETS: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// Size of the checksum after the body.
-const CHECKSUM_OCTETS: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
 /// Stored bytes could not be decoded. Nothing changed, and the same input will fail again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,7 +85,7 @@ pub fn encode(command: &Command) -> Bytes {
 ///
 /// The operations are not decoded. Input that is not a valid command is returned unchanged.
 pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
-    let opened = open(&command).ok();
+    let opened = parse_frame(&command).ok();
     let parts = opened
         .filter(|(kind, _)| Operation::is_recorded(*kind))
         .and_then(|(kind, body)| Some((kind, body.split_at_checked(size_of::<u128>())?)));
@@ -108,24 +108,24 @@ fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
     // A placeholder for the length, which is only known once the body is written.
     out.raw(&[0; 4]);
     fill(&mut out);
-    let mut octets = out.into_octets();
-    let length = u32::try_from(octets.len() - HEAD_OCTETS);
+    let mut bytes = out.into_bytes();
+    let length = u32::try_from(bytes.len() - HEADER_BYTES);
     let length = length.expect("requests are bounded far below 4 GiB");
-    if let Some(place) = octets.get_mut(4..HEAD_OCTETS) {
-        place.copy_from_slice(&length.to_le_bytes());
+    if let Some(length_field) = bytes.get_mut(4..HEADER_BYTES) {
+        length_field.copy_from_slice(&length.to_le_bytes());
     }
-    let checksum = crc32c::crc32c(&octets);
-    octets.extend_from_slice(&checksum.to_le_bytes());
-    octets.into()
+    let checksum = crc32c::crc32c(&bytes);
+    bytes.extend_from_slice(&checksum.to_le_bytes());
+    bytes.into()
 }
 
 /// Decodes a command.
 ///
 /// # Errors
 /// [`StoredError`].
-pub fn decode(octets: &[u8]) -> Result<Command, StoredError> {
-    let (kind, body) = open(octets)?;
-    let mut from = Decoder::new(body, HEAD_OCTETS);
+pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
+    let (kind, body) = parse_frame(bytes)?;
+    let mut from = Decoder::new(body, HEADER_BYTES);
     let request = u128::take(&mut from)?;
     let mut operations = Vec::new();
     while !from.is_empty() {
@@ -147,27 +147,27 @@ pub fn decode(octets: &[u8]) -> Result<Command, StoredError> {
 ///
 /// # Errors
 /// [`StoredError`], but never [`StoredError::Newer`].
-pub fn verify(octets: &[u8]) -> Result<(), StoredError> {
-    match open(octets) {
+pub fn verify(bytes: &[u8]) -> Result<(), StoredError> {
+    match parse_frame(bytes) {
         Ok(_) | Err(StoredError::Newer { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
 /// Verifies a frame's length, checksum, format and kind, and returns its kind and body.
-fn open(octets: &[u8]) -> Result<(u16, &[u8]), StoredError> {
-    let mut head = Decoder::new(octets, 0);
-    let [format, kind] = [head.array()?, head.array()?].map(u16::from_le_bytes);
-    let length = u32::from_le_bytes(head.array()?);
+fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
+    let mut header = Decoder::new(bytes, 0);
+    let [format, kind] = [header.array()?, header.array()?].map(u16::from_le_bytes);
+    let length = u32::from_le_bytes(header.array()?);
     let framed = usize::try_from(length).ok();
-    let framed = framed.and_then(|length| length.checked_add(HEAD_OCTETS + CHECKSUM_OCTETS));
-    if framed != Some(octets.len()) {
+    let framed = framed.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
+    if framed != Some(bytes.len()) {
         let what = "the length is not that of the octets";
         return Err(StoredError::Malformed { what, at: 4 });
     }
-    let body = head.octets(octets.len() - HEAD_OCTETS - CHECKSUM_OCTETS)?;
-    let expected = u32::from_le_bytes(head.array()?);
-    let found = crc32c::crc32c(octets.get(..HEAD_OCTETS).unwrap_or_default());
+    let body = header.bytes(bytes.len() - HEADER_BYTES - CHECKSUM_BYTES)?;
+    let expected = u32::from_le_bytes(header.array()?);
+    let found = crc32c::crc32c(bytes.get(..HEADER_BYTES).unwrap_or_default());
     let found = crc32c::crc32c_append(found, body);
     if found != expected {
         return Err(StoredError::Checksum { expected, found });
@@ -177,13 +177,17 @@ fn open(octets: &[u8]) -> Result<(u16, &[u8]), StoredError> {
         return Err(StoredError::Malformed { what, at: 0 });
     }
     // Check these after the checksum, so that damage is not mistaken for a later release.
-    known("format of a command", format, FORMAT)?;
-    known("kind of a command", kind, KIND_NEWEST)?;
+    ensure_known("format of a command", format, FORMAT)?;
+    ensure_known("kind of a command", kind, LATEST_KIND)?;
     Ok((kind, body))
 }
 
 /// Fails if `number` is above `newest`, the highest that this release knows.
-pub(super) fn known(what: &'static str, number: u16, newest: u16) -> Result<(), StoredError> {
+pub(super) fn ensure_known(
+    what: &'static str,
+    number: u16,
+    newest: u16,
+) -> Result<(), StoredError> {
     if number > newest {
         return Err(StoredError::newer(what, number));
     }
@@ -194,14 +198,14 @@ pub(super) fn known(what: &'static str, number: u16, newest: u16) -> Result<(), 
 impl Stored for Operation {
     fn put(&self, out: &mut Encoder) {
         self.kind().put(out);
-        out.record(|fields| self.put_fields(fields));
+        out.record(|fields| self.encode_fields(fields));
     }
 
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let kind = u16::take(from)?;
-        known("kind of an operation", kind, KIND_NEWEST)?;
+        ensure_known("kind of an operation", kind, LATEST_KIND)?;
         from.record("octets after the last field of an operation", |fields| {
-            Self::take_fields(kind, fields)
+            Self::decode_fields(kind, fields)
         })
     }
 }

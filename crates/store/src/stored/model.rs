@@ -7,12 +7,12 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use herald_types::{
-    Address, Check, CheckDefinition, CheckId, CheckType, Meta, Node, NodeId, NodeName, Rest,
-    Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,
+    Address, Check, CheckDefinition, CheckId, CheckType, Meta, Node, NodeId, NodeName,
+    PassthroughFields, Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,
 };
 
 use super::StoredError;
-use super::octets::{Decoder, Encoder, Stored, numbered, record, stored_as};
+use super::codec::{Decoder, Encoder, Stored, numbered, record, stored_as};
 
 macro_rules! name {
     ($($type:ty, $wrong:literal;)*) => { $(
@@ -80,14 +80,14 @@ impl Stored for Meta {
 }
 
 /// Encoded as length-prefixed bytes.
-impl Stored for Rest {
+impl Stored for PassthroughFields {
     fn put(&self, out: &mut Encoder) {
-        out.length(self.octets().len());
-        out.raw(self.octets());
+        out.length(self.as_bytes().len());
+        out.raw(self.as_bytes());
     }
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let length = from.length()?;
-        let rest = Self::new(from.octets(length)?);
+        let rest = Self::new(from.bytes(length)?);
         rest.ok_or_else(|| from.malformed("nothing was kept"))
     }
 }
@@ -122,7 +122,7 @@ record!(Service, "octets after the last field of a service" {
     weights: field,
     enable_tag_override: field,
     tagged_addresses: field,
-    rest: field,
+    passthrough: field,
 });
 
 record!(CheckDefinition, "octets after the last field of a definition of a check" {
@@ -145,5 +145,5 @@ record!(Check, "octets after the last field of a check" {
     output: field,
     notes: field,
     definition: field,
-    rest: field,
+    passthrough: field,
 });

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use herald_types::Index;
 
 use super::catalog::{self, Deregistration, NodeEntry, Registration};
-use super::change::Stop;
+use super::change::ApplyError;
 use super::kv::{self, Entries, Entry, Verb};
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::{Changes, Operation, Row, State};
@@ -44,7 +44,7 @@ pub struct CatalogStep {
 
 /// The result of one step.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum StepResult {
     /// A key. Its value is only included if the step reads it.
     Key(Arc<str>, Row<Entry>),
     /// A prefix, and the entries as the step saw them.
@@ -55,25 +55,25 @@ pub enum Found {
 
 /// The results of a transaction. They can be large, so they are not sent to other servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Results {
+pub struct TxnResults {
     /// The results in order; `None` in an outcome from another server.
     #[serde(skip)]
-    pub found: Option<Vec<Found>>,
+    pub found: Option<Vec<StepResult>>,
 }
 
 /// Ignores the results, so that outcomes compare equal on all servers.
-impl PartialEq for Results {
+impl PartialEq for TxnResults {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Results {}
+impl Eq for TxnResults {}
 
 /// The zero-based position and the error message of each failed step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{} operations of the transaction failed", .0.len())]
-pub struct Refusal(pub Vec<(usize, String)>);
+pub struct TxnFailures(pub Vec<(usize, String)>);
 
 impl Step {
     /// Returns the step's verb.
@@ -90,11 +90,11 @@ impl State {
     ///
     /// # Errors
     /// Fails if any step fails.
-    pub fn try_out(&self, steps: Vec<Step>) -> Result<Results, Refusal> {
-        let tried = apply(&mut self.clone(), steps, self, &mut Changes::default());
-        tried.map_err(|stop| match stop {
-            Stop::Refused(refusal) => refusal,
-            Stop::Broken(broken) => Refusal(vec![(0, broken.0.to_owned())]),
+    pub fn dry_run(&self, steps: Vec<Step>) -> Result<TxnResults, TxnFailures> {
+        let result = apply(&mut self.clone(), steps, self, &mut Changes::default());
+        result.map_err(|error| match error {
+            ApplyError::Rejected(rejection) => rejection,
+            ApplyError::Invariant(violation) => TxnFailures(vec![(0, violation.0.to_owned())]),
         })
     }
 }
@@ -106,28 +106,30 @@ pub(super) fn apply(
     steps: Vec<Step>,
     published: &State,
     changes: &mut Changes,
-) -> Result<Results, Stop<Refusal>> {
+) -> Result<TxnResults, ApplyError<TxnFailures>> {
     let (mut results, mut failures) = (Vec::new(), Vec::new());
-    for (place, step) in steps.into_iter().enumerate() {
+    for (position, step) in steps.into_iter().enumerate() {
         let applied = match operation_of(&step, state) {
             Ok(Some(operation)) => state.apply(operation, published, changes),
             Ok(None) => Ok(None),
             Err(reason) => {
-                failures.push((place, reason));
+                failures.push((position, reason));
                 continue;
             }
         };
         match applied {
             Ok(_) => results.extend(result_of(step, state)),
-            Err(Stop::Refused(refusal)) => failures.push((place, refusal.to_string())),
-            Err(Stop::Broken(broken)) => return Err(broken.into()),
+            Err(ApplyError::Rejected(rejection)) => {
+                failures.push((position, rejection.to_string()))
+            }
+            Err(ApplyError::Invariant(violation)) => return Err(violation.into()),
         }
     }
     if failures.is_empty() {
         let found = Some(results);
-        return Ok(Results { found });
+        return Ok(TxnResults { found });
     }
-    Err(Stop::Refused(Refusal(failures)))
+    Err(ApplyError::Rejected(TxnFailures(failures)))
 }
 
 /// Checks a step's condition and returns the operation to apply, if any. KV operations check their
@@ -150,7 +152,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
         }
         // A registration would create the node, without an address.
         (_, Some(it)) if it.skip_node_update && node.is_none() => {
-            return Err(super::session::Refusal::MissingNode.to_string());
+            return Err(super::session::SessionError::MissingNode.to_string());
         }
         (_, Some(registration)) => registration.clone().into(),
         (Verb::Delete | Verb::DeleteCas, None) => {
@@ -162,18 +164,18 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
 }
 
 /// Returns the result of a successful step. Removals have none.
-fn result_of(step: Step, state: &State) -> Option<Found> {
-    let entries = &state.keys.entries;
+fn result_of(step: Step, state: &State) -> Option<StepResult> {
+    let entries = &state.kv.entries;
     let kv::Operation { verb, key, .. } = match step {
         Step::Key(operation) => operation,
         Step::Catalog(step) => {
             let node = state.catalog.node(step.entry.node())?;
             modify_index(&step.entry, node)?;
-            return Some(Found::Catalog(step.entry, Arc::clone(node)));
+            return Some(StepResult::Catalog(step.entry, Arc::clone(node)));
         }
     };
     let row = match (verb, entries.get(&key).cloned()) {
-        (Verb::GetTree, _) => return Some(Found::Tree(key, entries.clone())),
+        (Verb::GetTree, _) => return Some(StepResult::Tree(key, entries.clone())),
         (Verb::Get | Verb::GetOrEmpty, row) => row.unwrap_or_default(),
         (_, row) => {
             let mut row = row?;
@@ -181,7 +183,7 @@ fn result_of(step: Step, state: &State) -> Option<Found> {
             row
         }
     };
-    Some(Found::Key(key, row))
+    Some(StepResult::Key(key, row))
 }
 
 fn modify_index(entry: &Deregistration, node: &NodeEntry) -> Option<Index> {

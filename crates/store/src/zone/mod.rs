@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use imbl::Vector;
 
-use self::revision::Former;
+use self::revision::PreviousState;
 pub use self::revision::Revision;
-use super::catalog::{Catalog, Marks};
-use super::change::At;
+use super::catalog::{Catalog, DirtySet};
+use super::change::ApplyContext;
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use herald_types::Timestamp;
@@ -27,9 +27,9 @@ use herald_types::Timestamp;
 /// The operation kind and the table number.
 pub const KIND: u16 = 25;
 /// Maximum age of a journal entry, in milliseconds.
-const JOURNAL_MILLIS: u64 = 10 * 60 * 1_000;
+const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
 /// Maximum number of nodes and instances in the journal.
-const JOURNAL_ENTRIES_MAX: usize = 65_536;
+const MAX_JOURNAL_ENTRIES: usize = 65_536;
 
 /// A table with a single row, whose name is empty.
 pub type Versions = Table<KIND, Version>;
@@ -39,8 +39,8 @@ pub type Versions = Table<KIND, Version>;
 pub struct Zone {
     pub(super) version: Versions,
     /// The timestamp and changes of each command that led to the current serial, oldest first.
-    journal: Vector<(Timestamp, Arc<[Former]>)>,
-    entries: usize,
+    journal: Vector<(Timestamp, Arc<[PreviousState]>)>,
+    journal_len: usize,
 }
 
 /// The zone's serial, and the settings that its records are built with.
@@ -70,7 +70,7 @@ pub struct Settings {
     /// Whether instances with a warning are left out.
     pub only_passing: bool,
     /// Maximum number of records per name and type.
-    pub records_max: u16,
+    pub max_records: u16,
 }
 
 impl Settings {
@@ -114,7 +114,7 @@ impl Zone {
         let steps = self.version()?.serial.0.wrapping_sub(serial.0);
         let first = self.journal.len().checked_sub(steps.try_into().ok()?)?;
         let commands = self.journal.skip(first);
-        Some(Revision::condense(
+        Some(Revision::from_journal(
             commands.iter().flat_map(|(_, it)| it.iter()),
         ))
     }
@@ -123,12 +123,12 @@ impl Zone {
     ///
     /// Clears the journal to force a full transfer, because a secondary's serial may come from a
     /// different history, as after a restore.
-    pub(super) fn publish(&mut self, mut version: Version, at: &mut At<'_>) {
+    pub(super) fn publish(&mut self, mut version: Version, ctx: &mut ApplyContext<'_>) {
         if let Some(current) = self.version() {
             version.serial = current.serial.next().later(version.serial);
         }
-        self.version.put("", version, at);
-        (self.journal, self.entries) = (Vector::new(), 0);
+        self.version.put("", version, ctx);
+        (self.journal, self.journal_len) = (Vector::new(), 0);
     }
 
     /// Increments the serial if any of the dirty entries differs between the zones of `old` and
@@ -136,26 +136,26 @@ impl Zone {
     pub(super) fn revise(
         &mut self,
         (old, new): (&Catalog, &Catalog),
-        marks: &Marks,
+        dirty: &DirtySet,
         time: Timestamp,
-        at: &mut At<'_>,
+        ctx: &mut ApplyContext<'_>,
     ) {
         let Some(mut version) = self.version().cloned() else {
             return;
         };
-        let changed = Former::list(old, new, marks, &version.settings);
+        let changed = PreviousState::diff(old, new, dirty, &version.settings);
         if changed.is_empty() {
             return;
         }
         version.serial = version.serial.next();
-        self.version.put("", version, at);
-        self.entries += changed.len();
+        self.version.put("", version, ctx);
+        self.journal_len += changed.len();
         self.journal.push_back((time, changed.into()));
-        while let Some((then, oldest)) = self.journal.front()
-            && (self.entries > JOURNAL_ENTRIES_MAX
-                || time.0.saturating_sub(then.0) > JOURNAL_MILLIS)
+        while let Some((oldest_time, oldest)) = self.journal.front()
+            && (self.journal_len > MAX_JOURNAL_ENTRIES
+                || time.0.saturating_sub(oldest_time.0) > MAX_JOURNAL_AGE_MILLIS)
         {
-            self.entries -= oldest.len();
+            self.journal_len -= oldest.len();
             self.journal.pop_front();
         }
     }
@@ -185,7 +185,7 @@ record!(Settings, "octets after the last setting of a zone" {
     node_ttl: required,
     service_ttl: required,
     only_passing: required,
-    records_max: required,
+    max_records: required,
 });
 
 #[cfg(test)]

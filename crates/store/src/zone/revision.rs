@@ -7,14 +7,14 @@ use herald_types::{NodeName, ServiceId, ServiceName};
 
 use super::Settings;
 use crate::catalog::index::{InstanceView, NodeView, eligibility};
-use crate::catalog::{Catalog, Instance, Marks};
+use crate::catalog::{Catalog, DirtySet, Instance};
 
 /// The instances of one service by node and ID; `None` for one that was not in the zone.
 type Instances = BTreeMap<(NodeName, ServiceId), Option<Arc<InstanceView>>>;
 
 /// A node or an instance as it was before a command; `None` if it was not in the zone.
 #[derive(Debug)]
-pub(super) enum Former {
+pub(super) enum PreviousState {
     Node(NodeName, Option<Arc<NodeView>>),
     Instance(
         ServiceName,
@@ -23,23 +23,23 @@ pub(super) enum Former {
     ),
 }
 
-impl Former {
+impl PreviousState {
     /// Returns the previous state of the dirty entries that differ between the zones of `old` and
     /// `new`.
-    pub(super) fn list(
+    pub(super) fn diff(
         old: &Catalog,
         new: &Catalog,
-        marks: &Marks,
+        dirty: &DirtySet,
         settings: &Settings,
     ) -> Vec<Self> {
         let mut all = Vec::new();
-        for name in &marks.nodes {
+        for name in &dirty.nodes {
             let [before, after] = [old, new].map(|it| it.node(name).map(|node| node.view()));
             if before.map(|it| addresses(it)) != after.map(|it| addresses(it)) {
                 all.push(Self::Node(name.clone(), before.cloned()));
             }
         }
-        for (service, owners) in &marks.instances {
+        for (service, owners) in &dirty.instances {
             for owner @ (node, id) in owners {
                 let [before, after] = [old, new].map(|catalog| {
                     let instance = catalog.node(node)?.instance(id)?;
@@ -65,16 +65,16 @@ pub struct Revision {
 
 impl Revision {
     /// Merges journal entries, keeping the oldest state of each node and instance.
-    pub(super) fn condense<'a>(oldest_first: impl Iterator<Item = &'a Former>) -> Self {
+    pub(super) fn from_journal<'a>(oldest_first: impl Iterator<Item = &'a PreviousState>) -> Self {
         let mut all = Self::default();
-        for former in oldest_first {
-            match former {
-                Former::Node(name, view) => {
+        for previous in oldest_first {
+            match previous {
+                PreviousState::Node(name, view) => {
                     all.nodes
                         .entry(name.clone())
                         .or_insert_with(|| view.clone());
                 }
-                Former::Instance(service, owner, view) => {
+                PreviousState::Instance(service, owner, view) => {
                     let instances = all.services.entry(service.clone()).or_default();
                     instances
                         .entry(owner.clone())
@@ -131,5 +131,11 @@ fn addresses(node: &NodeView) -> impl PartialEq {
 /// Returns the fields of an instance that its records are built from.
 fn content(view: &InstanceView) -> impl PartialEq {
     let addresses = (view.v4, view.v6, &view.target, addresses(&view.node));
-    (addresses, view.port, view.weight, &view.tags, view.doubted)
+    (
+        addresses,
+        view.port,
+        view.weight,
+        &view.tags,
+        view.unreachable,
+    )
 }

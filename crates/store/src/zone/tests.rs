@@ -31,7 +31,7 @@ fn register(port: u16, status: Status, output: &str) -> Operation {
         service_id: Some(service.id.clone()),
         check_type: CheckType::Ttl,
         definition: None,
-        rest: None,
+        passthrough: None,
     };
     let registration = Registration {
         node: Node::new("n1".parse().unwrap(), Address::from_text("10.0.0.1")),
@@ -47,8 +47,8 @@ fn remove_node() -> Operation {
 }
 
 fn command(operations: Vec<Operation>, millis: u64) -> Command {
-    let octets = stored::encode(&Command::new(0, operations));
-    stored::decode(&stored::stamp(octets, Timestamp(millis))).unwrap()
+    let bytes = stored::encode(&Command::new(0, operations));
+    stored::decode(&stored::stamp(bytes, Timestamp(millis))).unwrap()
 }
 
 /// Applies one command with the given timestamp and returns the resulting serial.
@@ -88,7 +88,7 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
 }
 
 #[test]
-fn the_serial_rises_by_one_for_each_command_that_changes_the_zone() {
+fn serial_increments_for_each_command_that_changes_the_zone() {
     let (mut writer, _) = open_server();
     for (step, (operations, serial)) in log().into_iter().enumerate() {
         assert_eq!(apply(&mut writer, operations, 1), serial, "step {step}");
@@ -96,7 +96,7 @@ fn the_serial_rises_by_one_for_each_command_that_changes_the_zone() {
 }
 
 #[test]
-fn the_serial_does_not_depend_on_how_a_server_cuts_its_batches() {
+fn serial_is_independent_of_batching() {
     for length in 1..=log().len() {
         let (mut writer, _) = open_server();
         let entries = (1..).zip(log()).take(length);
@@ -108,7 +108,7 @@ fn the_serial_does_not_depend_on_how_a_server_cuts_its_batches() {
 }
 
 #[test]
-fn the_journal_reaches_back_ten_minutes_and_never_past_a_new_beginning() {
+fn journal_covers_ten_minutes_and_is_cleared_by_a_reset() {
     let (mut writer, _) = open_server();
     let known = |writer: &Writer| -> Vec<u32> {
         let state = writer.state();
@@ -117,7 +117,7 @@ fn the_journal_reaches_back_ten_minutes_and_never_past_a_new_beginning() {
             .collect()
     };
     apply(&mut writer, vec![publish(10, false)], 1);
-    for (port, millis) in [(1, 1), (2, 2), (3, JOURNAL_MILLIS + 1)] {
+    for (port, millis) in [(1, 1), (2, 2), (3, MAX_JOURNAL_AGE_MILLIS + 1)] {
         apply(
             &mut writer,
             vec![register(port, Status::Passing, "")],
@@ -125,21 +125,25 @@ fn the_journal_reaches_back_ten_minutes_and_never_past_a_new_beginning() {
         );
     }
     assert_eq!(known(&writer), [10, 11, 12, 13]);
-    apply(&mut writer, vec![remove_node()], JOURNAL_MILLIS + 2);
+    apply(&mut writer, vec![remove_node()], MAX_JOURNAL_AGE_MILLIS + 2);
     assert_eq!(known(&writer), [11, 12, 13, 14]);
-    apply(&mut writer, vec![publish(0, false)], JOURNAL_MILLIS + 2);
+    apply(
+        &mut writer,
+        vec![publish(0, false)],
+        MAX_JOURNAL_AGE_MILLIS + 2,
+    );
     assert_eq!(known(&writer), [15]);
 }
 
 #[test]
-fn a_snapshot_has_serial_and_settings_but_no_journal() {
+fn snapshot_has_serial_and_settings_but_no_journal() {
     let (mut writer, _) = open_server();
     apply(&mut writer, vec![publish(10, true)], 1);
     apply(&mut writer, vec![register(1, Status::Passing, "")], 1);
     let state = writer.state();
-    let mut octets = Vec::new();
-    snapshot::write(&state, &mut octets).unwrap();
-    let loaded = snapshot::read(&mut &octets[..]).unwrap();
+    let mut bytes = Vec::new();
+    snapshot::write(&state, &mut bytes).unwrap();
+    let loaded = snapshot::read(&mut &bytes[..]).unwrap();
     assert_eq!(loaded.zone.version(), state.zone.version());
     assert_eq!(loaded.digest(), state.digest());
     assert!(loaded.zone.since(Serial(10)).is_none() && state.zone.since(Serial(10)).is_some());

@@ -106,15 +106,15 @@ impl<'a> Parser<'a> {
             if self.rest.is_empty() || self.rest.starts_with(['|', ')']) {
                 return Ok(Node::join(nodes, Hir::concat));
             }
-            let counts = self.counts();
-            if let Some(counts) = counts {
+            let bounds = self.repetition_bounds();
+            if let Some(bounds) = bounds {
                 if follows_repetition {
                     return self.fail("invalid nested repetition operator");
                 }
                 let Some(operand) = nodes.pop() else {
                     return self.fail("missing argument to repetition operator");
                 };
-                nodes.push(self.repeat(operand, counts)?);
+                nodes.push(self.repeat(operand, bounds)?);
             } else if self.eat("(") {
                 nodes.extend(self.group(depth)?);
             } else if self.eat(r"\Q") {
@@ -127,16 +127,16 @@ impl<'a> Parser<'a> {
             } else {
                 nodes.push(Node::leaf(self.atom()?));
             }
-            follows_repetition = counts.is_some();
+            follows_repetition = bounds.is_some();
         }
     }
 
     /// Consumes a repetition operator and returns its bounds. A brace that does not start one is a
     /// literal and is not consumed.
-    fn counts(&mut self) -> Option<(u32, Option<u32>)> {
-        for (operator, counts) in [("*", (0, None)), ("+", (1, None)), ("?", (0, Some(1)))] {
+    fn repetition_bounds(&mut self) -> Option<(u32, Option<u32>)> {
+        for (operator, bounds) in [("*", (0, None)), ("+", (1, None)), ("?", (0, Some(1)))] {
             if self.eat(operator) {
-                return Some(counts);
+                return Some(bounds);
             }
         }
         let (min, rest) = number(self.rest.strip_prefix('{')?)?;
@@ -263,7 +263,7 @@ impl<'a> Parser<'a> {
     }
 
     fn literal(&mut self, code: u32) -> Result<Hir> {
-        self.finish_class(self.adjusted(class::range(code, code), false))
+        self.finish_class(self.fold_and_negate(class::range(code, code), false))
     }
 
     /// Charges a class against the size limit: `\pL` is three bytes of input but thousands in
@@ -308,7 +308,7 @@ impl<'a> Parser<'a> {
         if last < first {
             return self.fail(BAD_RANGE);
         }
-        Ok(self.adjusted(class::range(first, last), false))
+        Ok(self.fold_and_negate(class::range(first, last), false))
     }
 
     /// Consumes a class such as `\d`, `\pL` or `\p{Greek}`. An upper-case letter negates it.
@@ -320,7 +320,7 @@ impl<'a> Parser<'a> {
         let negated = letter.is_ascii_uppercase();
         if let Some(class) = class::perl(letter.to_ascii_lowercase()) {
             self.rest = &self.rest[2..];
-            return Ok(Some(self.adjusted(class, negated)));
+            return Ok(Some(self.fold_and_negate(class, negated)));
         }
         if !(self.eat(r"\p") || self.eat(r"\P")) {
             return Ok(None);
@@ -345,13 +345,13 @@ impl<'a> Parser<'a> {
     ) -> Result<ClassUnicode> {
         let plain = name.strip_prefix('^');
         match find(plain.unwrap_or(name)) {
-            Some(class) => Ok(self.adjusted(class, negated != plain.is_some())),
+            Some(class) => Ok(self.fold_and_negate(class, negated != plain.is_some())),
             None => self.fail(BAD_RANGE),
         }
     }
 
     /// Folds case before it negates, so that `(?i)\P{Lu}` matches no letter in either case.
-    fn adjusted(&self, mut class: ClassUnicode, negated: bool) -> ClassUnicode {
+    fn fold_and_negate(&self, mut class: ClassUnicode, negated: bool) -> ClassUnicode {
         if self.has(IGNORE_CASE) {
             class.case_fold_simple();
         }

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn expressions_mean_what_they_do_in_go() {
+fn expressions_match_as_in_go() {
     for (expression, matching, other) in [
         (r"^[\w-.]+$", "a-b.c", "a,b"),
         (r"^\w{1,63}$", "web_1", "wéb"),
@@ -26,7 +26,7 @@ fn expressions_mean_what_they_do_in_go() {
 }
 
 #[test]
-fn syntax_that_go_lacks_is_refused() {
+fn syntax_unsupported_by_go_is_rejected() {
     for expression in [
         "a**",
         "(?x)a",

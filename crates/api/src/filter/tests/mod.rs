@@ -2,7 +2,7 @@
 //!
 //! Long, since it is mostly tables of filters with their expected results or errors.
 
-mod written;
+mod display;
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use herald_types::{
 use super::syntax::{Condition, Expression, Operator, Selector};
 use super::*;
 
-fn pairs(pairs: &[(&str, &str)]) -> Meta {
+fn meta_from_pairs(pairs: &[(&str, &str)]) -> Meta {
     let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
     Meta::from_pairs(pairs.iter().map(owned))
 }
@@ -33,12 +33,12 @@ fn check(id: &str, status: Status, service: Option<&str>) -> Check {
         service_id: service.map(|id| id.parse().unwrap()),
         check_type: CheckType::Http,
         definition: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
 /// Builds a catalog with node `n1`, service `web` (ID `web-1`) and the given checks.
-fn state(checks: Vec<Check>) -> Arc<Catalog> {
+fn catalog_with_checks(checks: Vec<Check>) -> Arc<Catalog> {
     let (mut writer, reader) = open_server();
     let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
     let node = Node {
@@ -46,7 +46,7 @@ fn state(checks: Vec<Check>) -> Arc<Catalog> {
         name: "n1".parse().unwrap(),
         address: Address::from_text("10.0.0.7"),
         tagged_addresses: [("lan".into(), Address::from_text("2001:db8::7"))].into(),
-        meta: pairs(&[("rack", "7"), ("a.b", "dotted")]),
+        meta: meta_from_pairs(&[("rack", "7"), ("a.b", "dotted")]),
     };
     let lan = TaggedAddress {
         address: Address::from_text("10.1.0.7"),
@@ -65,7 +65,7 @@ fn state(checks: Vec<Check>) -> Arc<Catalog> {
         },
         enable_tag_override: true,
         tagged_addresses: Some(Box::new([("lan".into(), lan)].into())),
-        rest: None,
+        passthrough: None,
     };
     let registration = Registration {
         node,
@@ -78,20 +78,20 @@ fn state(checks: Vec<Check>) -> Arc<Catalog> {
     reader.catalog()
 }
 
-fn takes(checks: &[Status], text: &str) -> bool {
+fn filter_matches(checks: &[Status], text: &str) -> bool {
     let number =
         |(number, status): (usize, &Status)| check(&format!("c{number}"), *status, Some("web-1"));
-    takes_with(checks.iter().enumerate().map(number).collect(), text)
+    filter_matches_with_checks(checks.iter().enumerate().map(number).collect(), text)
 }
 
-fn takes_with(checks: Vec<Check>, text: &str) -> bool {
-    let state = state(checks);
+fn filter_matches_with_checks(checks: Vec<Check>, text: &str) -> bool {
+    let state = catalog_with_checks(checks);
     let datacenter: Datacenter = "dc1".parse().unwrap();
     let node = state.nodes().next().unwrap();
     let instance = node.instances().next().unwrap();
     let filter = Filter::parse(text, RowKind::Health);
     let filter = filter.unwrap_or_else(|error| panic!("{text}: {error}"));
-    filter.takes(&HealthRow {
+    filter.matches(&HealthRow {
         node,
         instance,
         datacenter: &datacenter,
@@ -101,7 +101,11 @@ fn takes_with(checks: Vec<Check>, text: &str) -> bool {
 /// Asserts the result of each filter on a row with one passing check.
 fn assert_each(cases: &[(&str, bool)]) {
     for (text, expected) in cases {
-        assert_eq!(takes(&[Status::Passing], text), *expected, "{text}");
+        assert_eq!(
+            filter_matches(&[Status::Passing], text),
+            *expected,
+            "{text}"
+        );
     }
 }
 
@@ -116,7 +120,7 @@ mod grammar {
     use super::*;
 
     #[test]
-    fn not_binds_tighter_than_and_and_that_tighter_than_or() {
+    fn precedence_is_not_then_and_then_or() {
         let (yes, no) = ("Node.Node == n1", "Node.Node == n2");
         for (text, expected) in [
             (format!("{yes} or {no} and {no}"), true),
@@ -129,12 +133,12 @@ mod grammar {
             (format!("{no} or {no} or {yes}"), true),
             (format!("{yes} and {yes} and {no}"), false),
         ] {
-            assert_eq!(takes(&[], &text), expected, "{text}");
+            assert_eq!(filter_matches(&[], &text), expected, "{text}");
         }
     }
 
     #[test]
-    fn values_have_every_form() {
+    fn accepts_every_value_syntax() {
         assert_each(&[
             ("Service.Port==8080", true),
             ("Service.Port\n!=\t8080", false),
@@ -151,7 +155,7 @@ mod grammar {
     }
 
     #[test]
-    fn selectors_take_keys_in_dots_and_brackets() {
+    fn selectors_accept_dotted_and_bracketed_keys() {
         assert_each(&[
             ("Node.Meta.rack == 7", true),
             (r#"Node.Meta["rack"] == 7"#, true),
@@ -162,12 +166,12 @@ mod grammar {
     }
 
     #[test]
-    fn what_breaks_it_is_named_with_its_place() {
+    fn syntax_error_reports_position() {
         let after = r#"no match found, expected: "and", "or", [ \t\r\n] or EOF"#;
         let start = r#"no match found, expected: "(", "not", [ \t\r\n], selector or value"#;
         let operators = "no match found, expected: \"!=\", \"==\", \"contains\", \"in\", \"is\", \
                          \"matches\" or \"not\"";
-        for (text, place, expected) in [
+        for (text, position, expected) in [
             ("", "1:1 (0)", start),
             ("   ", "1:4 (3)", start),
             (r#"Node.Node == "web 1" x"#, "1:22 (21)", after),
@@ -186,14 +190,14 @@ mod grammar {
                 r#"no match found, expected: ")", "and", "or" or [ \t\r\n]"#,
             ),
         ] {
-            assert_eq!(error(text), format!("{place}: {expected}"), "{text}");
+            assert_eq!(error(text), format!("{position}: {expected}"), "{text}");
         }
     }
 
     const VALUE: &str = "no match found, expected: number, string or word";
 
     /// Filters with a malformed token or condition, each with the error's position and message.
-    const BROKEN_PARTS: &[(&str, &str, &str)] = &[
+    const MALFORMED_FILTERS: &[(&str, &str, &str)] = &[
         (
             "Node.Node = n1",
             "1:12 (11)",
@@ -274,35 +278,35 @@ mod grammar {
     ];
 
     #[test]
-    fn what_breaks_a_part_of_it_is_named_with_its_place() {
-        for (text, place, expected) in BROKEN_PARTS {
-            assert_eq!(error(text), format!("{place}: {expected}"), "{text}");
+    fn malformed_token_reports_position() {
+        for (text, position, expected) in MALFORMED_FILTERS {
+            assert_eq!(error(text), format!("{position}: {expected}"), "{text}");
         }
     }
 
     #[test]
-    fn size_depth_and_number_are_bounded() {
+    fn length_depth_and_condition_count_are_limited() {
         let condition = "Node.Node == n1";
         let nested = |depth| format!("{}{condition}{}", "(".repeat(depth), ")".repeat(depth));
-        assert!(takes(&[], &nested(NESTING_MAX)));
-        assert!(error(&nested(NESTING_MAX + 1)).ends_with("nested more than 64 deep"));
+        assert!(filter_matches(&[], &nested(MAX_NESTING)));
+        assert!(error(&nested(MAX_NESTING + 1)).ends_with("nested more than 64 deep"));
         let negated = |times| format!("{}{condition}", "not ".repeat(times));
-        assert!(takes(&[], &negated(NESTING_MAX)));
-        assert!(error(&negated(NESTING_MAX + 1)).ends_with("nested more than 64 deep"));
+        assert!(filter_matches(&[], &negated(MAX_NESTING)));
+        assert!(error(&negated(MAX_NESTING + 1)).ends_with("nested more than 64 deep"));
 
         let joined = |count| vec![condition; count].join(" or ");
-        assert!(takes(&[], &joined(CONDITIONS_MAX)));
-        assert!(error(&joined(CONDITIONS_MAX + 1)).ends_with("more than 256 conditions"));
+        assert!(filter_matches(&[], &joined(MAX_CONDITIONS)));
+        assert!(error(&joined(MAX_CONDITIONS + 1)).ends_with("more than 256 conditions"));
 
-        let padded = |octets: usize| format!("{condition:octets$}");
-        assert!(takes(&[], &padded(OCTETS_MAX)));
+        let padded = |bytes: usize| format!("{condition:bytes$}");
+        assert!(filter_matches(&[], &padded(MAX_FILTER_BYTES)));
         let expected = "filter has 8193 octets, at most 8192 are allowed";
-        assert_eq!(error(&padded(OCTETS_MAX + 1)), expected);
+        assert_eq!(error(&padded(MAX_FILTER_BYTES + 1)), expected);
 
         let matching = |count| vec!["Node.Node matches n"; count].join(" and ");
-        assert!(takes(&[], &matching(EXPRESSIONS_MAX)));
+        assert!(filter_matches(&[], &matching(MAX_REGEXES)));
         let expected = "filter has more than 16 regular expressions";
-        assert_eq!(error(&matching(EXPRESSIONS_MAX + 1)), expected);
+        assert_eq!(error(&matching(MAX_REGEXES + 1)), expected);
     }
 }
 
@@ -310,7 +314,7 @@ mod operators {
     use super::*;
 
     #[test]
-    fn texts_are_compared_searched_and_matched() {
+    fn strings_support_equality_substring_and_regex() {
         assert_each(&[
             ("Node.Datacenter == dc1", true),
             ("Node.Datacenter == DC1", false),
@@ -330,7 +334,7 @@ mod operators {
     }
 
     #[test]
-    fn addresses_and_ids_are_texts_too() {
+    fn addresses_and_ids_compare_as_strings() {
         assert_each(&[
             ("Node.ID == `40e4a748-2192-161a-0510-9bf59fe950b5`", true),
             ("Node.ID matches `^40e4`", true),
@@ -343,7 +347,7 @@ mod operators {
     }
 
     #[test]
-    fn numbers_are_equal_or_not() {
+    fn numbers_support_equality() {
         assert_each(&[
             ("Service.Port == 8080", true),
             ("Service.Port == \"8080\"", true),
@@ -361,7 +365,7 @@ mod operators {
     }
 
     #[test]
-    fn switches_are_equal_or_not() {
+    fn booleans_support_equality() {
         assert_each(&[
             ("Service.EnableTagOverride == true", true),
             ("Service.EnableTagOverride == T", true),
@@ -373,7 +377,7 @@ mod operators {
     }
 
     #[test]
-    fn lists_have_elements() {
+    fn lists_support_membership() {
         assert_each(&[
             ("v1 in Service.Tags", true),
             ("v in Service.Tags", false),
@@ -389,7 +393,7 @@ mod operators {
     }
 
     #[test]
-    fn maps_have_keys() {
+    fn maps_support_key_membership() {
         assert_each(&[
             ("rack in Node.Meta", true),
             ("Node.Meta contains rack", true),
@@ -422,7 +426,7 @@ mod operators {
     }
 
     #[test]
-    fn a_condition_on_checks_holds_if_it_does_for_any() {
+    fn condition_on_checks_matches_if_any_check_does() {
         let mixed = [Status::Passing, Status::Critical];
         for (checks, text, expected) in [
             (&mixed[..], "Checks.Status == passing", true),
@@ -437,7 +441,11 @@ mod operators {
             (&mixed, "Checks is empty", false),
             (&mixed, "Checks is not empty", true),
         ] {
-            assert_eq!(takes(checks, text), expected, "{text} on {checks:?}");
+            assert_eq!(
+                filter_matches(checks, text),
+                expected,
+                "{text} on {checks:?}"
+            );
         }
     }
 
@@ -450,17 +458,17 @@ mod operators {
             "Checks.ServiceTags is empty",
             "x not in Checks.Name",
         ] {
-            assert!(!takes(&[], text), "{text}");
+            assert!(!filter_matches(&[], text), "{text}");
         }
-        assert!(takes(&[], "Checks is empty"));
-        assert!(!takes(&[], "Checks is not empty"));
+        assert!(filter_matches(&[], "Checks is empty"));
+        assert!(!filter_matches(&[], "Checks is not empty"));
     }
 
     #[test]
-    fn checks_of_the_node_belong_to_each_of_its_instances() {
+    fn node_checks_apply_to_every_instance() {
         let checks = || {
-            let of_node = check("serfHealth", Status::Critical, None);
-            vec![of_node, check("c", Status::Passing, Some("web-1"))]
+            let node_check = check("serfHealth", Status::Critical, None);
+            vec![node_check, check("c", Status::Passing, Some("web-1"))]
         };
         for (text, expected) in [
             ("Checks.CheckID == serfHealth", true),
@@ -471,7 +479,11 @@ mod operators {
             ("Checks.Type == http", true),
             ("Checks.ServiceID == `web-2`", false),
         ] {
-            assert_eq!(takes_with(checks(), text), expected, "{text}");
+            assert_eq!(
+                filter_matches_with_checks(checks(), text),
+                expected,
+                "{text}"
+            );
         }
     }
 }
@@ -480,7 +492,7 @@ mod errors {
     use super::*;
 
     #[test]
-    fn a_field_that_does_not_exist_is_no_selector() {
+    fn unknown_field_is_an_invalid_selector() {
         for (text, selector) in [
             ("Bogus == 1", "Bogus"),
             ("Node.node == n1", "Node.node"),
@@ -501,7 +513,7 @@ mod errors {
     }
 
     #[test]
-    fn an_operator_that_the_type_does_not_have_is_named() {
+    fn unsupported_operator_is_reported() {
         for (text, operator, selector) in [
             ("Service.Address is empty", "Is Empty", "Service.Address"),
             (
@@ -537,7 +549,7 @@ mod errors {
     }
 
     #[test]
-    fn a_value_of_the_wrong_form_is_named() {
+    fn malformed_value_is_reported() {
         let port = r#"for selector "Service.Port": strconv.ParseInt"#;
         for (text, expected) in [
             ("Service.Port == abc", format!(r#""abc" {port}: parsing "abc": invalid syntax"#)),
@@ -562,7 +574,7 @@ mod errors {
     }
 
     #[test]
-    fn a_regular_expression_must_be_one_and_small() {
+    fn invalid_or_oversized_regex_is_rejected() {
         let found = error("Node.Node matches `[`");
         let expected = r#"Failed to compile regular expression "[": error parsing regexp: "#;
         assert!(found.starts_with(expected), "{found}");
@@ -669,10 +681,10 @@ mod properties {
 
     /// Returns whether the expression has no selector `not`, which parses as a negation unless `==`
     /// or `!=` follows.
-    fn is_writable(expression: &Expression) -> bool {
+    fn is_printable(expression: &Expression) -> bool {
         match expression {
-            Expression::All(parts) | Expression::Any(parts) => parts.iter().all(is_writable),
-            Expression::Not(part) => is_writable(part),
+            Expression::All(parts) | Expression::Any(parts) => parts.iter().all(is_printable),
+            Expression::Not(part) => is_printable(part),
             Expression::Condition(condition) => condition.selector.0 != ["not"],
         }
     }
@@ -688,11 +700,11 @@ mod properties {
                     .prop_map(|part| Expression::Not(Box::new(part))),
             ]
         });
-        tree.prop_filter("`not` cannot be written as a selector", is_writable)
+        tree.prop_filter("`not` cannot be written as a selector", is_printable)
     }
 
     /// Generates token sequences that are often close to valid filters.
-    fn almost() -> impl Strategy<Value = String> {
+    fn token_sequence() -> impl Strategy<Value = String> {
         let token = proptest::sample::select(vec![
             "Node.Node",
             "Service.Port",
@@ -738,13 +750,13 @@ mod properties {
 
     proptest! {
         #[test]
-        fn a_written_expression_reads_as_the_same(expression in expression()) {
+        fn printed_expression_round_trips(expression in expression()) {
             let text = expression.to_string();
             prop_assert_eq!(parser::parse(&text), Ok(expression), "{}", text);
         }
 
         #[test]
-        fn arbitrary_texts_never_panic(text in prop_oneof![".{0,64}", almost()]) {
+        fn arbitrary_input_never_panics(text in prop_oneof![".{0,64}", token_sequence()]) {
             for kind in [RowKind::Health, RowKind::Catalog, RowKind::Check] {
                 if let Err(FilterError::Syntax(error)) = Filter::parse(&text, kind) {
                     prop_assert!(error.position.offset <= text.len());
@@ -754,11 +766,11 @@ mod properties {
         }
 
         #[test]
-        fn not_turns_the_outcome_round(expression in almost()) {
+        fn not_inverts_the_result(expression in token_sequence()) {
             if Filter::parse(&expression, RowKind::Health).is_ok() {
-                let plain = takes(&[Status::Warning], &expression);
+                let plain = filter_matches(&[Status::Warning], &expression);
                 let negated = format!("not ({expression})");
-                prop_assert_eq!(takes(&[Status::Warning], &negated), !plain);
+                prop_assert_eq!(filter_matches(&[Status::Warning], &negated), !plain);
             }
         }
     }

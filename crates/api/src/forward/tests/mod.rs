@@ -1,7 +1,7 @@
 //! Tests of decoding recorded and hostile responses, and of classifying server errors.
 
+mod blocking;
 mod rows;
-mod waits;
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -16,19 +16,23 @@ use herald_store::catalog::fragment::Fragment;
 
 use super::*;
 use crate::RemoteError;
-use crate::error::HOP;
-use crate::wire::{Rows, read_answer};
+use crate::error::HOP_PREFIX;
+use crate::wire::{ResponseRows, read_response};
 
 /// Each method, with the kind of rows that it returns and the field that holds them.
-const KINDS: [(&str, Rows, &str); 8] = [
-    ("Catalog.ListNodes", Rows::Nodes, "Nodes"),
-    ("Catalog.NodeServices", Rows::NodeServices, "NodeServices"),
-    ("Health.NodeChecks", Rows::Checks, "HealthChecks"),
-    ("Health.ServiceChecks", Rows::Checks, "HealthChecks"),
-    ("Health.ChecksInState", Rows::Checks, "HealthChecks"),
-    ("Health.ServiceNodes", Rows::Health, "Nodes"),
-    ("Internal.ServiceDump", Rows::Health, "Nodes"),
-    ("Internal.NodeDump", Rows::Dump, "Dump"),
+const KINDS: [(&str, ResponseRows, &str); 8] = [
+    ("Catalog.ListNodes", ResponseRows::Nodes, "Nodes"),
+    (
+        "Catalog.NodeServices",
+        ResponseRows::NodeServices,
+        "NodeServices",
+    ),
+    ("Health.NodeChecks", ResponseRows::Checks, "HealthChecks"),
+    ("Health.ServiceChecks", ResponseRows::Checks, "HealthChecks"),
+    ("Health.ChecksInState", ResponseRows::Checks, "HealthChecks"),
+    ("Health.ServiceNodes", ResponseRows::Health, "Nodes"),
+    ("Internal.ServiceDump", ResponseRows::Health, "Nodes"),
+    ("Internal.NodeDump", ResponseRows::Dump, "Dump"),
 ];
 
 /// Returns the recorded calls that succeeded: method, response bytes and decoded response. Loaded
@@ -50,14 +54,14 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
                 if decoded["response_header"]["Error"] != "" {
                     continue;
                 }
-                let octets = entry["response_hex"].as_str().unwrap().as_bytes();
-                let octets = data_encoding::HEXLOWER.decode(octets).unwrap();
-                let mut reader = Reader::new(&octets);
+                let bytes = entry["response_hex"].as_str().unwrap().as_bytes();
+                let bytes = data_encoding::HEXLOWER.decode(bytes).unwrap();
+                let mut reader = Reader::new(&bytes);
                 reader.skip().unwrap();
                 let method = entry["method"].as_str().unwrap().to_owned();
                 found.push((
                     method,
-                    reader.rest().to_owned(),
+                    reader.remaining().to_owned(),
                     decoded["response"].clone(),
                 ));
             }
@@ -66,9 +70,9 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
     found
 }
 
-fn state_of(octets: &[u8], rows: Rows) -> (Catalog, u64) {
+fn decode_catalog(bytes: &[u8], rows: ResponseRows) -> (Catalog, u64) {
     let mut fragment = Fragment::default();
-    let meta = read_answer(octets, rows, &mut fragment).unwrap();
+    let meta = read_response(bytes, rows, &mut fragment).unwrap();
     (fragment.finish(Index(meta.index)), meta.index)
 }
 
@@ -82,20 +86,20 @@ fn is_text(row: &Value) -> bool {
 }
 
 #[test]
-fn every_recorded_answer_becomes_a_state_with_all_of_its_rows() {
+fn recorded_responses_decode_with_all_rows() {
     let mut seen = std::collections::BTreeSet::new();
-    for (method, octets, decoded) in recordings() {
+    for (method, bytes, decoded) in recordings() {
         let Some((_, rows, field)) = KINDS.iter().find(|(name, ..)| name == method) else {
             continue;
         };
-        let (state, index) = state_of(octets, *rows);
+        let (state, index) = decode_catalog(bytes, *rows);
         assert_eq!(Some(index), decoded["Index"].as_u64(), "{method}");
         let list = decoded[field].as_array().cloned().unwrap_or_default();
         for row in list.iter().filter(|row| is_text(row)) {
             assert_row(&state, *rows, row);
             seen.insert(method.clone());
         }
-        if *rows == Rows::NodeServices && decoded[field].is_object() {
+        if *rows == ResponseRows::NodeServices && decoded[field].is_object() {
             let node = text(&decoded[field]["Node"], "Node");
             let entry = state.node(&node.parse().unwrap()).unwrap();
             let services = decoded[field]["Services"].as_object().unwrap();
@@ -114,18 +118,18 @@ fn every_recorded_answer_becomes_a_state_with_all_of_its_rows() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-fn assert_row(state: &Catalog, rows: Rows, row: &Value) {
+fn assert_row(state: &Catalog, rows: ResponseRows, row: &Value) {
     match rows {
-        Rows::Nodes => assert_node(state, row),
-        Rows::Checks => assert_check(state, row),
-        Rows::Health => {
+        ResponseRows::Nodes => assert_node(state, row),
+        ResponseRows::Checks => assert_check(state, row),
+        ResponseRows::Health => {
             assert_node(state, &row["Node"]);
             assert_service(state, text(&row["Node"], "Node"), &row["Service"]);
             for check in row["Checks"].as_array().into_iter().flatten() {
                 assert_check(state, check);
             }
         }
-        Rows::Dump => {
+        ResponseRows::Dump => {
             for service in row["Services"].as_array().into_iter().flatten() {
                 assert_service(state, text(row, "Node"), service);
             }
@@ -133,7 +137,7 @@ fn assert_row(state: &Catalog, rows: Rows, row: &Value) {
                 assert_check(state, check);
             }
         }
-        Rows::NodeServices => unreachable!("these are no lists"),
+        ResponseRows::NodeServices => unreachable!("these are no lists"),
     }
 }
 
@@ -176,42 +180,42 @@ fn nodes(count: usize) -> Vec<u8> {
     let mut out = Vec::new();
     let mut writer = Writer::old(&mut out);
     writer.map(1);
-    writer.text("Nodes");
+    writer.string("Nodes");
     writer.array(count);
     for number in 0..count {
         writer.map(1);
-        writer.text("Node");
-        writer.text(&format!("n{number}"));
+        writer.string("Node");
+        writer.string(&format!("n{number}"));
     }
     out
 }
 
 #[test]
-fn an_answer_of_more_rows_than_are_kept_is_an_error() {
+fn response_with_too_many_rows_is_an_error() {
     let mut fragment = Fragment::default();
-    let error = read_answer(&nodes(400_001), Rows::Nodes, &mut fragment).unwrap_err();
+    let error = read_response(&nodes(400_001), ResponseRows::Nodes, &mut fragment).unwrap_err();
     let error = MethodError::from(error).to_string();
     assert!(
         error.ends_with("answer has more than 400000 entries"),
         "{error}"
     );
-    let (state, _) = state_of(&nodes(10_000), Rows::Nodes);
+    let (state, _) = decode_catalog(&nodes(10_000), ResponseRows::Nodes);
     assert_eq!(state.nodes().count(), 10_000);
 }
 
 #[test]
-fn an_answer_that_announces_more_than_it_has_is_an_error() {
+fn response_shorter_than_its_declared_length_is_an_error() {
     for (_, rows, field) in KINDS {
         for count in [
             [0xdd, 0xff, 0xff, 0xff, 0xff],
             [0xdf, 0xff, 0xff, 0xff, 0xff],
         ] {
-            let mut octets = Vec::new();
-            let mut writer = Writer::old(&mut octets);
+            let mut bytes = Vec::new();
+            let mut writer = Writer::old(&mut bytes);
             writer.map(1);
-            writer.text(field);
+            writer.string(field);
             writer.raw(&count);
-            let read = read_answer(&octets, rows, &mut Fragment::default());
+            let read = read_response(&bytes, rows, &mut Fragment::default());
             assert!(read.is_err(), "{rows:?}");
         }
     }
@@ -219,59 +223,59 @@ fn an_answer_that_announces_more_than_it_has_is_an_error() {
 
 proptest! {
     #[test]
-    fn no_answer_makes_the_reader_panic(octets in vec(any::<u8>(), 0..200)) {
+    fn arbitrary_response_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         for (_, rows, field) in KINDS {
             let mut answer = vec![0x81];
-            Writer::old(&mut answer).text(field);
-            answer.extend_from_slice(&octets);
+            Writer::old(&mut answer).string(field);
+            answer.extend_from_slice(&bytes);
             let mut fragment = Fragment::default();
-            drop(read_answer(&answer, rows, &mut fragment));
+            drop(read_response(&answer, rows, &mut fragment));
             drop(fragment.finish(Index(1)));
         }
     }
 
     #[test]
-    fn no_damaged_recording_makes_the_reader_panic(
-        place in any::<prop::sample::Index>(),
-        octet in any::<u8>(),
+    fn corrupted_recording_never_panics(
+        position in any::<prop::sample::Index>(),
+        byte in any::<u8>(),
         which in any::<prop::sample::Index>(),
     ) {
-        let (method, octets, _) = which.get(recordings());
-        let mut octets = octets.clone();
-        let place = place.index(octets.len().max(1));
-        if let Some(damaged) = octets.get_mut(place) {
-            *damaged = octet;
+        let (method, bytes, _) = which.get(recordings());
+        let mut bytes = bytes.clone();
+        let position = position.index(bytes.len().max(1));
+        if let Some(damaged) = bytes.get_mut(position) {
+            *damaged = byte;
         }
         for (_, rows, _) in KINDS.iter().filter(|(name, ..)| name == method) {
             let mut fragment = Fragment::default();
-            drop(read_answer(&octets, *rows, &mut fragment));
+            drop(read_response(&bytes, *rows, &mut fragment));
             drop(fragment.finish(Index(1)));
         }
     }
 }
 
 #[test]
-fn what_servers_say_keeps_its_meaning() {
-    let (remote, told) = (MethodError::Remote, MethodError::from_server);
-    let hop = |text: &str| format!("{HOP}{text}");
+fn server_errors_are_classified() {
+    let (remote, classify) = (MethodError::Remote, MethodError::from_server);
+    let hop = |text: &str| format!("{HOP_PREFIX}{text}");
     for text in [
         "No path to datacenter",
         "rpc error making call: No path to datacenter",
     ] {
-        assert_eq!(told(text), MethodError::NoPathToDatacenter);
+        assert_eq!(classify(text), MethodError::NoPathToDatacenter);
     }
     for text in ["Permission denied", "rpc error making call: ACL not found"] {
-        assert_eq!(told(text), remote(RemoteError::Denied(hop(text))));
+        assert_eq!(classify(text), remote(RemoteError::Denied(hop(text))));
     }
     for text in [
         "Must provide node",
         "rpc error making call: failed inserting check: x",
     ] {
-        assert_eq!(told(text), remote(RemoteError::Refused(hop(text))));
-        assert!(told(text).is_refusal());
+        assert_eq!(classify(text), remote(RemoteError::Rejected(hop(text))));
+        assert!(classify(text).is_rejection());
     }
     let text = "No cluster leader";
-    assert_eq!(told(text), remote(RemoteError::Unavailable(hop(text))));
+    assert_eq!(classify(text), remote(RemoteError::Unavailable(hop(text))));
     let text = "EOF";
-    assert_eq!(told(text), remote(RemoteError::Failed(hop(text))));
+    assert_eq!(classify(text), remote(RemoteError::Failed(hop(text))));
 }

@@ -1,51 +1,51 @@
 //! Tests of the rows that forwarded reads return.
 
 use super::*;
-use crate::answer::{Answer, RowSource};
 use crate::methods::{catalog, coordinate, health, internal};
+use crate::response::{ReadResponse, RowSource};
 use crate::wire::{
-    Decode as _, DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, answer_field, decode,
-    encode,
+    Decode as _, DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, decode, encode,
+    response_field,
 };
 use crate::{AllowAll, HealthFilter, Read};
 
 /// Renders a server's response as JSON, as a client agent does.
-fn shown<M: Read>(health: HealthFilter, answer: &[u8]) -> Result<Vec<Value>, DecodeError> {
+fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, DecodeError> {
     let request = encode(&ServiceRequest {
         service_name: "web".into(),
         health_filter: health as i64,
         ..ServiceRequest::default()
     });
-    let answer = Answer {
+    let response = ReadResponse {
         meta: QueryMeta::default().into(),
         method: M::new(&decode(&request)?).unwrap(),
-        source: RowSource::Forwarded(answer.to_vec().into()),
+        source: RowSource::Forwarded(response.to_vec().into()),
         datacenter: "dc1".parse().unwrap(),
-        grants: Arc::new(AllowAll),
-        translates: false,
+        permissions: Arc::new(AllowAll),
+        translate_addresses: false,
     };
-    answer.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())
+    response.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())
 }
 
 /// Returns the recorded responses of a method, each with its decoded rows.
-fn answers<M: Read>() -> impl Iterator<Item = (&'static [u8], &'static Value)> {
+fn recorded_responses<M: Read>() -> impl Iterator<Item = (&'static [u8], &'static Value)> {
     let calls = recordings()
         .iter()
         .filter(|(method, ..)| method == M::METHOD);
-    let answers = calls.map(|(_, octets, decoded)| (&octets[..], &decoded[M::FIELD]));
-    let mut answers = answers
+    let responses = calls.map(|(_, bytes, decoded)| (&bytes[..], &decoded[M::FIELD]));
+    let mut responses = responses
         .filter(|(_, rows)| !rows.is_null() && is_text(rows))
         .peekable();
-    assert!(answers.peek().is_some(), "{} was not recorded", M::METHOD);
-    answers
+    assert!(responses.peek().is_some(), "{} was not recorded", M::METHOD);
+    responses
 }
 
 #[test]
-fn recorded_answers_are_shown_with_all_of_their_rows() {
+fn recorded_responses_render_all_rows() {
     fn compare<M: Read>(pointers: &[&str]) {
-        for (octets, recorded) in answers::<M>() {
+        for (bytes, recorded) in recorded_responses::<M>() {
             let (rows, recorded) = (
-                shown::<M>(HealthFilter::All, octets).unwrap(),
+                render::<M>(HealthFilter::All, bytes).unwrap(),
                 recorded.as_array().unwrap(),
             );
             assert_eq!(rows.len(), recorded.len());
@@ -71,16 +71,16 @@ fn recorded_answers_are_shown_with_all_of_their_rows() {
         "/ModifyIndex",
     ]);
     compare::<coordinate::ListNodes>(&["/Node", "/Coord/Vec/0", "/Coord/Vec/7"]);
-    for (octets, recorded) in answers::<catalog::ListServices>() {
+    for (bytes, recorded) in recorded_responses::<catalog::ListServices>() {
         assert_eq!(
-            shown::<catalog::ListServices>(HealthFilter::All, octets).unwrap()[0],
+            render::<catalog::ListServices>(HealthFilter::All, bytes).unwrap()[0],
             *recorded
         );
     }
 }
 
 #[test]
-fn failing_rows_of_a_server_that_ignores_passing_are_left_out() {
+fn failing_rows_are_dropped_if_the_server_ignores_passing() {
     let passes = |row: &Value| {
         row["Checks"]
             .as_array()
@@ -88,39 +88,39 @@ fn failing_rows_of_a_server_that_ignores_passing_are_left_out() {
             .iter()
             .all(|check| check["Status"] == "passing")
     };
-    let mut left_out = 0;
-    for (octets, _) in answers::<health::ServiceNodes>() {
-        let rows = |health| shown::<health::ServiceNodes>(health, octets).unwrap();
+    let mut dropped = 0;
+    for (bytes, _) in recorded_responses::<health::ServiceNodes>() {
+        let rows = |health| render::<health::ServiceNodes>(health, bytes).unwrap();
         let (passing, failing): (Vec<_>, Vec<_>) =
             rows(HealthFilter::All).into_iter().partition(passes);
         assert_eq!(rows(HealthFilter::Passing), passing);
-        let dumped = shown::<internal::ServiceDump>(HealthFilter::Passing, octets);
+        let dumped = render::<internal::ServiceDump>(HealthFilter::Passing, bytes);
         assert_eq!(dumped.unwrap(), passing);
-        left_out += failing.len();
+        dropped += failing.len();
     }
-    assert!(left_out > 0);
+    assert!(dropped > 0);
 }
 
 #[test]
-fn an_answer_that_is_cut_off_is_an_error_and_no_shorter_list() {
-    let octets = nodes(3);
-    for end in 0..octets.len() {
+fn truncated_response_is_an_error_not_a_shorter_list() {
+    let bytes = nodes(3);
+    for end in 0..bytes.len() {
         assert!(
-            shown::<catalog::ListNodes>(HealthFilter::All, &octets[..end]).is_err(),
+            render::<catalog::ListNodes>(HealthFilter::All, &bytes[..end]).is_err(),
             "{end}"
         );
     }
 }
 
 #[test]
-fn a_map_in_an_answer_may_be_longer_than_one_in_a_request() {
+fn response_map_may_exceed_the_request_limit() {
     let services = |count: usize| {
         let names = (0..count).map(|number| (format!("s{number:06}").into(), Vec::new()));
-        let answer = encode(&ServicesReply {
+        let response = encode(&ServicesReply {
             services: Some(Map(names.collect())),
             ..ServicesReply::default()
         });
-        shown::<catalog::ListServices>(HealthFilter::All, &answer)
+        render::<catalog::ListServices>(HealthFilter::All, &response)
     };
     assert_eq!(
         services(10_000).unwrap()[0].as_object().unwrap().len(),
@@ -129,20 +129,20 @@ fn a_map_in_an_answer_may_be_longer_than_one_in_a_request() {
 }
 
 #[test]
-fn the_entries_of_an_answer_are_bounded_in_rows_and_within_them() {
+fn entry_limit_covers_rows_and_nested_lists() {
     for (rows, checks) in [(400_001, 0), (200, 4_000)] {
-        let mut answer = Vec::new();
-        let mut writer = Writer::old(&mut answer);
+        let mut response = Vec::new();
+        let mut writer = Writer::old(&mut response);
         writer.map(1);
-        writer.text("Nodes");
+        writer.string("Nodes");
         writer.array(rows);
         for _ in 0..rows {
             writer.map(1);
-            writer.text("Checks");
+            writer.string("Checks");
             writer.array(checks);
             writer.raw(&vec![0x80; checks]);
         }
-        let error = shown::<health::ServiceNodes>(HealthFilter::Passing, &answer).unwrap_err();
+        let error = render::<health::ServiceNodes>(HealthFilter::Passing, &response).unwrap_err();
         assert!(
             error.to_string().ends_with("more than 400000 entries"),
             "{error}"
@@ -151,8 +151,8 @@ fn the_entries_of_an_answer_are_bounded_in_rows_and_within_them() {
 }
 
 #[test]
-fn the_maps_of_an_answer_are_sorted() {
-    let mut reader = answer_field(b"\x81\xa1M\x82\xa1b\x01\xa1a\x02", "M").unwrap();
+fn response_maps_are_sorted() {
+    let mut reader = response_field(b"\x81\xa1M\x82\xa1b\x01\xa1a\x02", "M").unwrap();
     let map = Map::<u64>::read(&mut reader).unwrap();
     assert_eq!(serde_json::to_string(&map).unwrap(), r#"{"a":2,"b":1}"#);
 }

@@ -7,11 +7,11 @@ use std::rc::Rc;
 use itertools::Itertools as _;
 
 use herald_store::catalog::{Catalog, CheckEntry, NodeEntry};
-use herald_types::excerpt::head;
+use herald_types::excerpt::truncate_utf8;
 use herald_types::{Check, NodeName, ServiceName, Status, Timestamp};
 
 /// Maximum number of bytes taken from a check's output.
-const TEXT_OCTETS_MAX: usize = 120;
+const MAX_TEXT_BYTES: usize = 120;
 
 /// The reason why an instance or a node is not passing.
 #[derive(Clone, Debug)]
@@ -29,14 +29,14 @@ pub(super) struct Fault<'a> {
 
 impl<'a> Fault<'a> {
     /// Returns the fault of the node itself, if any.
-    pub(super) fn of_node(entry: &'a NodeEntry) -> Option<Self> {
+    pub(super) fn for_node(entry: &'a NodeEntry) -> Option<Self> {
         let name = &entry.node.name;
-        let fault = match entry.fault() {
+        let fault = match entry.worst_check() {
             Some(worst) if entry.has_failed() => {
                 Self::new(worst, &format!("Node {name} does not answer"))
             }
             Some(worst) => Self::new(worst, &format!("Node {name}: {}", describe(&worst.check))),
-            None if entry.doubted => Self {
+            None if entry.unreachable => Self {
                 status: Status::Warning,
                 is_maintenance: false,
                 since: None,
@@ -54,17 +54,17 @@ impl<'a> Fault<'a> {
 
     /// Returns the fault of each unhealthy instance on `node`, with its service name.
     pub(super) fn on_node(node: &'a NodeEntry) -> impl Iterator<Item = (&'a ServiceName, Self)> {
-        let of_node = Self::of_node(node);
+        let node_fault = Self::for_node(node);
         node.instances().filter_map(move |instance| {
-            let mut fault = match node.fault_of(instance) {
+            let mut fault = match node.worst_check_of(instance) {
                 Some(own) if own.check.service_id.is_some() => {
                     Self::new(own, &describe(&own.check))
                 }
-                _ => of_node.clone()?,
+                _ => node_fault.clone()?,
             };
             let checks = node.node_checks().chain(&instance.checks);
-            let as_bad = checks.filter(|entry| entry.check.status == fault.status);
-            fault.status_since = as_bad.map(|entry| entry.since).min();
+            let same_status = checks.filter(|entry| entry.check.status == fault.status);
+            fault.status_since = same_status.map(|entry| entry.since).min();
             Some((&instance.service.name, fault))
         })
     }
@@ -98,8 +98,8 @@ impl<'a> Fault<'a> {
 fn describe(check: &Check) -> String {
     let line = check.reason().lines().next().unwrap_or_default();
     // Mask addresses before the final truncation, so that no partial address remains.
-    let line = without_addresses(head(line, 4 * TEXT_OCTETS_MAX));
-    let line = head(&line, TEXT_OCTETS_MAX);
+    let line = mask_addresses(truncate_utf8(line, 4 * MAX_TEXT_BYTES));
+    let line = truncate_utf8(&line, MAX_TEXT_BYTES);
     match line {
         "" if check.is_maintenance() => "in maintenance".to_owned(),
         _ if check.is_maintenance() => format!("in maintenance: {line}"),
@@ -109,20 +109,20 @@ fn describe(check: &Check) -> String {
 }
 
 /// Replaces each IP address, `host:port` and URL host with `…`.
-fn without_addresses(text: &str) -> String {
-    let is_inner = |letter: &char| letter.is_ascii_alphanumeric() || ".:-_[]".contains(*letter);
-    let mut shown = String::with_capacity(text.len());
+fn mask_addresses(text: &str) -> String {
+    let is_inner = |ch: &char| ch.is_ascii_alphanumeric() || ".:-_[]".contains(*ch);
+    let mut masked = String::with_capacity(text.len());
     for (_, run) in &text.chars().chunk_by(is_inner) {
         let run: String = run.collect();
         let word = run.trim_end_matches([':', '.']);
-        if !word.is_empty() && shown.ends_with("://") || is_address(word) {
-            shown.push('…');
-            shown.push_str(&run[word.len()..]);
+        if !word.is_empty() && masked.ends_with("://") || is_address(word) {
+            masked.push('…');
+            masked.push_str(&run[word.len()..]);
         } else {
-            shown.push_str(&run);
+            masked.push_str(&run);
         }
     }
-    shown
+    masked
 }
 
 fn is_address(word: &str) -> bool {
@@ -139,8 +139,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_left_out_and_other_numbers_stay() {
-        for (text, shown) in [
+    fn addresses_are_masked_but_other_numbers_are_not() {
+        for (text, masked) in [
             ("dial tcp 10.0.0.1:80: refused", "dial tcp …: refused"),
             ("dial tcp [2001:db8::1]:80: refused", "dial tcp …: refused"),
             ("no route to fe80::1.", "no route to …."),
@@ -152,7 +152,7 @@ mod tests {
             ),
             ("größer:// ü", "größer:// ü"),
         ] {
-            assert_eq!(without_addresses(text), shown);
+            assert_eq!(mask_addresses(text), masked);
         }
     }
 }

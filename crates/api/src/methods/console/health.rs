@@ -7,16 +7,16 @@ use itertools::Itertools as _;
 
 use herald_store::catalog::{NodeEntry, ServiceEntry};
 use herald_store::history::History;
-use herald_store::kv::Keys;
+use herald_store::kv::KvStore;
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, ServiceName, Status};
 
 use super::fault::Fault;
 use crate::method::{Read, Row};
-use crate::methods::internal::everything;
-use crate::methods::redact::{reads_node, reads_service};
-use crate::wire::{DatacenterRequest, Map, Text, meta_of, record};
-use crate::{Grants, MethodError, Resource};
+use crate::methods::internal::all_catalog_keys;
+use crate::methods::redact::{can_read_node, can_read_service};
+use crate::wire::{DatacenterRequest, Map, Text, meta_to_wire, record};
+use crate::{MethodError, Resource, TokenPermissions};
 
 record! {
     /// The health of a service: `critical` if no instance is up, `warning` if any is not passing.
@@ -60,12 +60,12 @@ record! {
 }
 
 /// The faults of instances, grouped by service.
-pub(super) type Faults<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
+pub(super) type FaultsByService<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
 
 /// Returns all scopes that health depends on. Unreachable marks are visible only through the
 /// history scope.
-pub(super) fn scopes_of_health() -> Vec<Scope> {
-    let catalog = everything().into_iter().map(Scope::from);
+pub(super) fn health_scopes() -> Vec<Scope> {
+    let catalog = all_catalog_keys().into_iter().map(Scope::from);
     catalog.chain([History::scope().into()]).collect()
 }
 
@@ -109,17 +109,17 @@ impl<'a> ServiceHealth<'a> {
 }
 
 impl Row for ServiceHealth<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        if !self.node.is_empty() && !reads_node(grants, &self.node) {
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        if !self.node.is_empty() && !can_read_node(permissions, &self.node) {
             (self.output, self.node) = Default::default();
         }
-        reads_service(grants, &self.name)
+        can_read_service(permissions, &self.name)
     }
 }
 
 impl<'a> NodeHealth<'a> {
     fn new(entry: &'a NodeEntry) -> Self {
-        let fault = Fault::of_node(entry);
+        let fault = Fault::for_node(entry);
         let all = count(entry.instances());
         let mut checks = entry.node_checks();
         let agent = checks.find(|entry| entry.check.is_serf_health());
@@ -143,20 +143,20 @@ impl<'a> NodeHealth<'a> {
                 .map(|it| it.text.to_string())
                 .unwrap_or_default()
                 .into(),
-            meta: meta_of(&entry.node.meta),
+            meta: meta_to_wire(&entry.node.meta),
         }
     }
 }
 
 impl Row for NodeHealth<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_node(grants, &self.name)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_node(permissions, &self.name)
     }
 }
 
 impl Row for LockHolder<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        grants.allow(Resource::KEY.read(&self.key))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        permissions.allows(Resource::KEY.read(&self.key))
     }
 }
 
@@ -175,7 +175,7 @@ impl Read for ListServices {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        scopes_of_health()
+        health_scopes()
     }
 
     fn rows<'a>(
@@ -183,7 +183,7 @@ impl Read for ListServices {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let faults: Faults<'_> = Fault::all(&state.catalog).into_iter().into_group_map();
+        let faults: FaultsByService<'_> = Fault::all(&state.catalog).into_iter().into_group_map();
         state.catalog.services().map(move |service| {
             let faults = faults.get(&service.name).map_or(&[][..], Vec::as_slice);
             let tags = service.tags().into_iter().map(|tag| tag.to_string().into());
@@ -194,7 +194,7 @@ impl Read for ListServices {
         })
     }
 
-    fn consul_cannot_select(&self) -> bool {
+    fn needs_full_catalog_from_consul(&self) -> bool {
         true
     }
 }
@@ -214,7 +214,7 @@ impl Read for ListNodes {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        scopes_of_health()
+        health_scopes()
     }
 
     fn rows<'a>(
@@ -225,7 +225,7 @@ impl Read for ListNodes {
         state.catalog.nodes().map(|entry| NodeHealth::new(entry))
     }
 
-    fn consul_cannot_select(&self) -> bool {
+    fn needs_full_catalog_from_consul(&self) -> bool {
         true
     }
 }
@@ -245,11 +245,11 @@ impl Read for ListLocks {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![Keys::scope_of_locks()]
+        vec![KvStore::locks_scope()]
     }
 
-    fn size(&self, state: &State) -> usize {
-        state.keys.lock_count()
+    fn estimated_rows(&self, state: &State) -> usize {
+        state.kv.lock_count()
     }
 
     fn rows<'a>(
@@ -257,7 +257,7 @@ impl Read for ListLocks {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.keys.locks().map(|(session, key)| LockHolder {
+        state.kv.locks().map(|(session, key)| LockHolder {
             key: key.into(),
             session: session.into(),
         })

@@ -5,19 +5,19 @@ use std::ops::RangeInclusive;
 
 use strum::VariantNames as _;
 
-use herald_base::document::cut;
-use herald_store::history::{ENTRIES_MAX, Entry, History, Kind, word};
+use herald_base::document::quote_truncated;
+use herald_store::history::{Entry, History, Kind, MAX_ENTRIES, states};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};
 
 use crate::method::{Read, Row};
-use crate::methods::redact::{reads_node, reads_service};
+use crate::methods::redact::{can_read_node, can_read_service};
 use crate::selection::instances_of;
 use crate::wire::{QueryOptions, Text, record};
-use crate::{Grants, MethodError};
+use crate::{MethodError, TokenPermissions};
 
 /// Number of changes returned if the request sets no limit.
-const LIMIT_DEFAULT: usize = 100;
+const DEFAULT_LIMIT: usize = 100;
 
 record! {
     /// Selects changes. An empty string or zero matches everything; times are Unix milliseconds.
@@ -69,22 +69,22 @@ impl Read for ListChanges {
 
     fn new(request: &HistoryRequest<'_>) -> Result<Self, MethodError> {
         let unknown_kind = |_| {
-            let (kind, all) = (cut(&request.kind), Kind::VARIANTS.join(", "));
+            let (kind, all) = (quote_truncated(&request.kind), Kind::VARIANTS.join(", "));
             MethodError::invalid(format!("Invalid kind {kind}: expected one of {all}"))
         };
         let limit = match usize::try_from(request.limit) {
-            Ok(0) => LIMIT_DEFAULT,
-            Ok(limit @ ..=ENTRIES_MAX) => limit,
+            Ok(0) => DEFAULT_LIMIT,
+            Ok(limit @ ..=MAX_ENTRIES) => limit,
             _ => {
-                let text = format!("Invalid limit {}: at most {ENTRIES_MAX}", request.limit);
+                let text = format!("Invalid limit {}: at most {MAX_ENTRIES}", request.limit);
                 return Err(MethodError::invalid(text));
             }
         };
         let until = Timestamp(request.until).known();
         Ok(Self {
-            service: parse(&request.service).map_err(MethodError::invalid)?,
-            node: parse(&request.node).map_err(MethodError::invalid)?,
-            kind: parse(&request.kind).map_err(unknown_kind)?,
+            service: parse_optional(&request.service).map_err(MethodError::invalid)?,
+            node: parse_optional(&request.node).map_err(MethodError::invalid)?,
+            kind: parse_optional(&request.kind).map_err(unknown_kind)?,
             times: Timestamp(request.since)..=until.unwrap_or(Timestamp(u64::MAX)),
             limit,
         })
@@ -101,7 +101,7 @@ impl Read for ListChanges {
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let instances = self.service.iter().flat_map(|it| instances_of(state, it));
         let hosts: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
-        let concerns = move |entry: &Entry, service: &ServiceName| match &entry.instance {
+        let affects = move |entry: &Entry, service: &ServiceName| match &entry.instance {
             Some((name, _)) => name == service,
             // A change in a node's health affects the instances that are on it now.
             None => {
@@ -112,13 +112,13 @@ impl Read for ListChanges {
             self.times.contains(&entry.time)
                 && self.kind.is_none_or(|kind| kind == entry.kind)
                 && self.node.as_ref().is_none_or(|node| *node == entry.node)
-                && self.service.as_ref().is_none_or(|it| concerns(entry, it))
+                && self.service.as_ref().is_none_or(|it| affects(entry, it))
         });
         entries.take(self.limit).map(Change::new)
     }
 }
 
-fn parse<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
+fn parse_optional<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
     (!text.is_empty()).then(|| text.parse()).transpose()
 }
 
@@ -130,7 +130,7 @@ impl<'a> Change<'a> {
             index: entry.index.0,
             time: entry.time.0,
             kind: <&str>::from(entry.kind).into(),
-            text: sentence(entry).into(),
+            text: describe(entry).into(),
             node: entry.node.as_str().into(),
             service: instance.map_or("", |(name, _)| name.as_str()).into(),
             service_id: instance.map_or("", |(_, id)| id.as_str()).into(),
@@ -142,7 +142,7 @@ impl<'a> Change<'a> {
     }
 }
 
-fn sentence(entry: &Entry) -> String {
+fn describe(entry: &Entry) -> String {
     let (node, from, to) = (&entry.node, &*entry.from, &*entry.to);
     let subject = match &entry.instance {
         Some((_, id)) => format!("{id} on {node}"),
@@ -150,26 +150,26 @@ fn sentence(entry: &Entry) -> String {
     };
     let check = entry.check.as_ref().map_or("", |id| id.as_str());
     match (entry.kind, from, to) {
-        (Kind::Status, _, word::MAINTENANCE) => format!("{subject} went into maintenance"),
-        (Kind::Status, word::MAINTENANCE, _) => format!("{subject} is back from maintenance"),
+        (Kind::Status, _, states::MAINTENANCE) => format!("{subject} went into maintenance"),
+        (Kind::Status, states::MAINTENANCE, _) => format!("{subject} is back from maintenance"),
         (Kind::Status, "", _) => format!("{subject}: new check {check} is {to}"),
         (Kind::Status, _, "") => format!("{subject}: {from} check {check} was removed"),
         (Kind::Status, ..) => format!("{subject}: check {check} turned {to}"),
         (Kind::Registration, "", _) => format!("{subject} was registered"),
         (Kind::Registration, ..) => format!("{subject} was re-registered with changes"),
         (Kind::Deregistration, ..) => format!("{subject} was deregistered"),
-        (Kind::Membership, "", word::ALIVE) => format!("{subject} joined"),
-        (Kind::Membership, _, word::ALIVE) => format!("{subject} is back"),
-        (Kind::Membership, _, word::DOUBTED) => format!("{subject} cannot be reached"),
-        (Kind::Membership, _, word::REACHABLE) => format!("{subject} can be reached again"),
+        (Kind::Membership, "", states::ALIVE) => format!("{subject} joined"),
+        (Kind::Membership, _, states::ALIVE) => format!("{subject} is back"),
+        (Kind::Membership, _, states::UNREACHABLE) => format!("{subject} cannot be reached"),
+        (Kind::Membership, _, states::REACHABLE) => format!("{subject} can be reached again"),
         (Kind::Membership, ..) => format!("{subject} {to}"),
         (Kind::Leadership, ..) => format!("Server {node} became the leader"),
     }
 }
 
 impl Row for Change<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        reads_node(grants, &self.node)
-            && (self.service.is_empty() || reads_service(grants, &self.service))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_node(permissions, &self.node)
+            && (self.service.is_empty() || can_read_service(permissions, &self.service))
     }
 }

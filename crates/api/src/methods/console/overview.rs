@@ -10,26 +10,26 @@ use itertools::Itertools as _;
 use herald_gossip::tags;
 use herald_store::catalog::Catalog;
 use herald_store::{Scope, State};
-use herald_types::excerpt::head;
+use herald_types::excerpt::truncate_utf8;
 use herald_types::{Datacenter, Member, MemberStatus, SERVERS_SERVICE, ServiceName, Status};
 
 use super::fault::Fault;
-use super::health::{Faults, ServiceHealth, count, scopes_of_health};
+use super::health::{FaultsByService, ServiceHealth, count, health_scopes};
 use super::history::Change;
 use super::quorum::Voter;
 use crate::method::{Read, Row};
 use crate::methods::failover::FailoverRecord;
-use crate::methods::redact::{reads_node, reads_service};
+use crate::methods::redact::{can_read_node, can_read_service};
 use crate::wire::{DatacenterRequest, Text, record};
-use crate::{Grants, MethodError};
+use crate::{MethodError, TokenPermissions};
 
-const CAUSES_MAX: usize = 20;
-const TROUBLED_MAX: usize = 200;
+const MAX_CAUSES: usize = 20;
+const MAX_UNHEALTHY_SERVICES: usize = 200;
 /// Maximum number of services named in a cause or in the headline.
-const NAMED_MAX: usize = 3;
-const RECENT_MAX: usize = 3;
+const MAX_NAMED_SERVICES: usize = 3;
+const MAX_RECENT_CHANGES: usize = 3;
 /// Maximum bytes of check output in a recent change.
-const RECENT_OUTPUT_MAX: usize = 80;
+const MAX_RECENT_OUTPUT_BYTES: usize = 80;
 
 record! {
     /// The health of a datacenter. The agent that receives the request fills in the first five
@@ -130,7 +130,7 @@ impl Read for GetOverview {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        scopes_of_health()
+        health_scopes()
     }
 
     fn rows<'a>(
@@ -141,7 +141,7 @@ impl Read for GetOverview {
         std::iter::once(Overview::new(state))
     }
 
-    fn consul_cannot_select(&self) -> bool {
+    fn needs_full_catalog_from_consul(&self) -> bool {
         true
     }
 }
@@ -149,12 +149,12 @@ impl Read for GetOverview {
 impl<'a> Overview<'a> {
     fn new(state: &'a State) -> Self {
         let catalog = &*state.catalog;
-        let of_nodes: Vec<_> = catalog
+        let node_faults: Vec<_> = catalog
             .nodes()
-            .filter_map(|it| Fault::of_node(it))
+            .filter_map(|it| Fault::for_node(it))
             .collect();
-        let of_instances = Fault::all(catalog);
-        let faults = || of_instances.iter().map(|(_, fault)| fault);
+        let instance_faults = Fault::all(catalog);
+        let faults = || instance_faults.iter().map(|(_, fault)| fault);
         let all: u64 = catalog.services().map(|it| it.len() as u64).sum();
         let instances = InstanceCounts {
             all,
@@ -162,20 +162,20 @@ impl<'a> Overview<'a> {
             troubled: count(faults()),
             maintenance: count(faults().filter(|fault| fault.is_maintenance)),
         };
-        let causes = causes(&of_nodes, &of_instances);
-        let troubled = troubled(catalog, &of_instances.into_iter().into_group_map());
+        let causes = group_causes(&node_faults, &instance_faults);
+        let troubled = unhealthy_services(catalog, &instance_faults.into_iter().into_group_map());
         let down = count(troubled.iter().filter(|service| service.up == 0));
-        let failing_over = state.failovers.in_force().filter(|(name, _)| {
+        let failing_over = state.failovers.enabled().filter(|(name, _)| {
             let service = name.parse().ok().and_then(|name| catalog.service(&name));
             let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
             service.is_none() || troubled.iter().take_while(|it| it.up == 0).any(is_down)
         });
         let failing_over = failing_over
-            .take(CAUSES_MAX)
+            .take(MAX_CAUSES)
             .map(FailoverRecord::new)
             .collect();
         let recent = state.history.newest_first().map(|entry| Change {
-            output: head(&entry.output, RECENT_OUTPUT_MAX).into(),
+            output: truncate_utf8(&entry.output, MAX_RECENT_OUTPUT_BYTES).into(),
             ..Change::new(entry)
         });
         Self {
@@ -187,16 +187,16 @@ impl<'a> Overview<'a> {
             instances,
             nodes: NodeCounts {
                 all: catalog.node_count() as u64,
-                down: count(of_nodes.iter().filter(|fault| fault.is_critical())),
+                down: count(node_faults.iter().filter(|fault| fault.is_critical())),
             },
             is_empty: catalog
                 .services()
                 .all(|it| it.name.as_str() == SERVERS_SERVICE),
             cause_count: count(&causes),
-            causes: causes.into_iter().take(CAUSES_MAX).collect(),
-            troubled: troubled.into_iter().take(TROUBLED_MAX).collect(),
+            causes: causes.into_iter().take(MAX_CAUSES).collect(),
+            troubled: troubled.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),
             failing_over,
-            recent: recent.take(RECENT_MAX).collect(),
+            recent: recent.take(MAX_RECENT_CHANGES).collect(),
             ..Self::default()
         }
     }
@@ -204,13 +204,13 @@ impl<'a> Overview<'a> {
     /// Describes a datacenter whose servers have not bootstrapped yet, based on the gossip
     /// `members`.
     pub fn before_bootstrap(datacenter: &Datacenter, members: &[Member]) -> Self {
-        let servers = members.iter().filter_map(tags::Server::of);
+        let servers = members.iter().filter_map(tags::Server::from_member);
         let servers =
             servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
         let expects = servers.map(|server| u64::from(server.expect)).collect_vec();
-        let (here, expected) = (count(&expects), expects.iter().copied().max().unwrap_or(0));
-        let headline = if here < expected {
-            format!("No cluster yet: waiting for {expected} servers, {here} here")
+        let (present, expected) = (count(&expects), expects.iter().copied().max().unwrap_or(0));
+        let headline = if present < expected {
+            format!("No cluster yet: waiting for {expected} servers, {present} here")
         } else {
             "No cluster yet: see the server's log for what it is waiting for".to_owned()
         };
@@ -224,7 +224,7 @@ impl<'a> Overview<'a> {
     /// Adds the servers and the one-line headline. `failed` is the number of the datacenter's
     /// members that gossip reports as failed.
     pub fn with_voters(mut self, servers: Vec<Voter>, failed: u64) -> Self {
-        let leader = servers.iter().find(|server| server.leads);
+        let leader = servers.iter().find(|server| server.is_leader);
         self.leader = leader.map(|it| it.name.clone()).unwrap_or_default();
         self.voters = VoterCounts {
             alive: count(servers.iter().filter(|server| server.is_alive)),
@@ -235,12 +235,12 @@ impl<'a> Overview<'a> {
             // Only a leader writes failures to the catalog.
             self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
         }
-        let (status, headline) = self.verdict();
+        let (status, headline) = self.summarize();
         (self.status, self.headline) = (status.as_str().into(), headline);
         self
     }
 
-    fn verdict(&self) -> (Status, String) {
+    fn summarize(&self) -> (Status, String) {
         let ServiceCounts {
             all,
             down,
@@ -248,7 +248,7 @@ impl<'a> Overview<'a> {
         } = self.services;
         let lost_voters = self.voters.all - self.voters.alive;
         let warning = |text| (Status::Warning, format!("No service is down, but {text}"));
-        let stopped = self.servers.iter().filter(|server| server.has_stopped);
+        let stopped = self.servers.iter().filter(|server| server.raft_stopped);
         let stopped = stopped.map(|server| &server.name).join(", ");
         if !stopped.is_empty() {
             let advice = "read the log there, then restart the agent";
@@ -262,16 +262,19 @@ impl<'a> Overview<'a> {
                 "No leader: writes fail, DNS goes on".to_owned(),
             )
         } else if down > 0 {
-            let (down, elsewhere) = (self.down_services(), self.answered_elsewhere());
-            (Status::Critical, format!("{down} down{elsewhere}"))
+            let (down, failover) = (self.down_services(), self.failover_clause());
+            (Status::Critical, format!("{down} down{failover}"))
         } else if lost_voters > 0 {
-            warning(format!("{} not alive", several_are(lost_voters, "server")))
+            warning(format!(
+                "{} not alive",
+                count_with_verb(lost_voters, "server")
+            ))
         } else if degraded > 0 {
-            warning(format!("{} degraded", several_are(degraded, "service")))
+            warning(format!("{} degraded", count_with_verb(degraded, "service")))
         } else if self.cause_count > 0 {
             warning(format!(
                 "{} unhealthy",
-                several_are(self.cause_count, "node")
+                count_with_verb(self.cause_count, "node")
             ))
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())
@@ -282,13 +285,13 @@ impl<'a> Overview<'a> {
 
     /// Returns the text that follows "down", such as ` here; dc2 answers for web`. Empty if no
     /// service has failed over.
-    fn answered_elsewhere(&self) -> String {
+    fn failover_clause(&self) -> String {
         let answered = self
             .failing_over
             .iter()
             .filter(|it| !it.answered_by.is_empty());
         let mut clauses = answered
-            .take(NAMED_MAX)
+            .take(MAX_NAMED_SERVICES)
             .map(|it| format!("{} answers for {}", it.answered_by, it.name));
         match clauses.join(", ") {
             none if none.is_empty() => none,
@@ -299,10 +302,13 @@ impl<'a> Overview<'a> {
     /// Names the services that are down, followed by the verb: `a, b and 2 more are`.
     fn down_services(&self) -> String {
         let down = self.troubled.iter().filter(|service| service.up == 0);
-        let mut names: Vec<_> = down.take(NAMED_MAX).map(|it| it.name.to_string()).collect();
+        let mut names: Vec<_> = down
+            .take(MAX_NAMED_SERVICES)
+            .map(|it| it.name.to_string())
+            .collect();
         match self.services.down.saturating_sub(count(&names)) {
             0 => {}
-            more if names.is_empty() => return several_are(more, "service"),
+            more if names.is_empty() => return count_with_verb(more, "service"),
             more => names.push(format!("{more} more")),
         }
         let last = names.pop().unwrap_or_default();
@@ -313,7 +319,7 @@ impl<'a> Overview<'a> {
     }
 }
 
-fn several_are(count: u64, noun: &str) -> String {
+fn count_with_verb(count: u64, noun: &str) -> String {
     match count {
         1 => format!("1 {noun} is"),
         _ => format!("{count} {noun}s are"),
@@ -321,7 +327,10 @@ fn several_are(count: u64, noun: &str) -> String {
 }
 
 /// Lists the services that have a fault, worst first by the fraction of instances that are up.
-fn troubled<'a>(catalog: &'a Catalog, faults: &Faults<'a>) -> Vec<ServiceHealth<'a>> {
+fn unhealthy_services<'a>(
+    catalog: &'a Catalog,
+    faults: &FaultsByService<'a>,
+) -> Vec<ServiceHealth<'a>> {
     let rows = faults.iter();
     let rows = rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog.service(name)?, it)));
     let mut rows: Vec<_> = rows.collect();
@@ -334,14 +343,14 @@ fn troubled<'a>(catalog: &'a Catalog, faults: &Faults<'a>) -> Vec<ServiceHealth<
 }
 
 /// Groups identical faults: critical ones first, then by number of instances.
-fn causes<'a>(
-    of_nodes: &[Fault<'a>],
-    of_instances: &[(&'a ServiceName, Fault<'a>)],
+fn group_causes<'a>(
+    node_faults: &[Fault<'a>],
+    instance_faults: &[(&'a ServiceName, Fault<'a>)],
 ) -> Vec<Cause<'a>> {
     // A node's fault is a cause even if the node has no instances.
-    let faults = of_nodes.iter().map(|fault| (None, fault));
+    let faults = node_faults.iter().map(|fault| (None, fault));
     let faults = faults.chain(
-        of_instances
+        instance_faults
             .iter()
             .map(|(name, fault)| (Some(*name), fault)),
     );
@@ -353,10 +362,10 @@ fn causes<'a>(
     let causes = groups.into_iter().map(|((status, text, node), group)| {
         let services = group.iter().filter_map(|(service, _)| *service).counts();
         let instances: usize = services.values().sum();
-        let more = services.len().saturating_sub(NAMED_MAX) as u64;
+        let more = services.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
         let named = services
             .into_iter()
-            .k_smallest_by_key(NAMED_MAX, |it| (Reverse(it.1), it.0));
+            .k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));
         let since = group.iter().filter_map(|(_, since)| *since).min();
         let cause = Cause {
             kind: node.map_or("output", |_| "node").into(),
@@ -384,30 +393,31 @@ impl<'a> AffectedService<'a> {
 }
 
 impl Row for Overview<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         let rows = |it: &Self| {
             count(&it.causes) + count(&it.troubled) + count(&it.failing_over) + count(&it.recent)
         };
         let before = rows(self);
-        self.causes.redact(grants);
-        self.troubled.redact(grants);
-        self.failing_over.redact(grants);
-        self.recent.redact(grants);
+        self.causes.redact(permissions);
+        self.troubled.redact(permissions);
+        self.failing_over.redact(permissions);
+        self.recent.redact(permissions);
         self.hidden = self.hidden.saturating_add(before - rows(self));
         true
     }
 }
 
 impl Row for Cause<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         let named = count(&self.services);
-        self.services.retain(|it| reads_service(grants, &it.name));
+        self.services
+            .retain(|it| can_read_service(permissions, &it.name));
         self.more = self.more.saturating_add(named - count(&self.services));
         // Check output is visible only to a caller that can read one of the services that produced
         // it.
         match &*self.node {
             "" => !self.services.is_empty(),
-            node => reads_node(grants, node),
+            node => can_read_node(permissions, node),
         }
     }
 }

@@ -12,11 +12,11 @@ record! {
     Voter {
         "Name" name: String,
         "Address" address: String,
-        "Leader" leads: bool,
+        "Leader" is_leader: bool,
         "Alive" is_alive: bool,
         // Such a server is a live gossip member, but does not count as alive here because it cannot
         // vote.
-        "RaftStopped" has_stopped: bool => omit_zero,
+        "RaftStopped" raft_stopped: bool => omit_zero,
     }
 }
 
@@ -29,15 +29,18 @@ impl Api {
         context: &RequestContext,
         members: &[Member],
     ) -> Result<Vec<Voter>, MethodError> {
-        let leader = self.look_up::<Leader>(context).await?;
+        let leader = self.lookup::<Leader>(context).await?;
         // A client agent cannot tell whether a remote datacenter's servers run herald or Consul.
-        let is_foreign = self.is_foreign(context);
-        let addresses = if is_foreign || self.asks_consul(context) {
-            self.look_up::<Peers>(context).await?
+        let is_remote = self.is_remote(context);
+        let addresses = if is_remote || self.may_reach_consul(context) {
+            self.lookup::<Peers>(context).await?
         } else {
-            self.look_up::<Voters>(context).await?
+            self.lookup::<Voters>(context).await?
         };
-        let servers: Vec<_> = members.iter().filter_map(tags::Server::of).collect();
+        let servers: Vec<_> = members
+            .iter()
+            .filter_map(tags::Server::from_member)
+            .collect();
         let stopped = members.iter().filter(|member| {
             member.status == MemberStatus::Alive && member.tags.contains_key(tags::RAFT_STOPPED)
         });
@@ -48,13 +51,13 @@ impl Api {
                 .filter(|it| it.address.to_string() == address);
             // A renamed machine appears as two members; prefer the live one.
             let server = same.max_by_key(|it| it.status == MemberStatus::Alive);
-            let has_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
+            let raft_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
             Voter {
                 name: server.map_or(&address, |it| &it.name).clone(),
-                leads: address == leader,
-                is_alive: !has_stopped
-                    && server.map_or(is_foreign, |it| it.status == MemberStatus::Alive),
-                has_stopped,
+                is_leader: address == leader,
+                is_alive: !raft_stopped
+                    && server.map_or(is_remote, |it| it.status == MemberStatus::Alive),
+                raft_stopped,
                 address,
             }
         };

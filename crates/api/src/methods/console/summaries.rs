@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use herald_types::Status;
 
-use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, filled, record};
+use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
 
 /// The service metadata key that names the system which registered the service.
 const EXTERNAL_SOURCE: &str = "external-source";
@@ -48,7 +48,7 @@ record! {
 
 /// Accumulates a [`ServiceSummary`] one instance at a time.
 #[derive(Default)]
-struct ServiceParts<'a> {
+struct ServiceAccumulator<'a> {
     checks: HealthSummary<'a>,
     nodes: Vec<Text<'a>>,
     tags: BTreeSet<Text<'a>>,
@@ -58,7 +58,7 @@ struct ServiceParts<'a> {
 impl<'a> ServiceSummary<'a> {
     /// Aggregates instances by service, ordered by name.
     pub fn all(rows: impl Iterator<Item = CheckServiceNode<'a>>) -> impl Iterator<Item = Self> {
-        let mut services: BTreeMap<_, ServiceParts<'_>> = BTreeMap::new();
+        let mut services: BTreeMap<_, ServiceAccumulator<'_>> = BTreeMap::new();
         for row in rows {
             let (node, service) = (
                 row.node.unwrap_or_default(),
@@ -78,13 +78,13 @@ impl<'a> ServiceSummary<'a> {
             parts.nodes.sort_unstable();
             Self {
                 name,
-                tags: filled(parts.tags.into_iter().collect()),
+                tags: non_empty(parts.tags.into_iter().collect()),
                 instances: parts.nodes.len() as u64,
                 nodes: parts.nodes,
                 passing: parts.checks.passing,
                 warning: parts.checks.warning,
                 critical: parts.checks.critical,
-                sources: filled(parts.sources.into_iter().collect()),
+                sources: non_empty(parts.sources.into_iter().collect()),
                 gateway: Map::default(),
             }
         })
@@ -93,7 +93,7 @@ impl<'a> ServiceSummary<'a> {
 
 impl<'a> CatalogSummary<'a> {
     /// Aggregates nodes with their services and checks.
-    pub fn of(rows: impl Iterator<Item = NodeInfo<'a>>) -> Self {
+    pub fn from_nodes(rows: impl Iterator<Item = NodeInfo<'a>>) -> Self {
         let [mut nodes, mut services, mut checks]: [BTreeMap<_, HealthSummary<'_>>; 3] =
             Default::default();
         for row in rows {
@@ -118,7 +118,7 @@ impl<'a> CatalogSummary<'a> {
             let named = all
                 .into_iter()
                 .map(|(name, it)| HealthSummary { name, ..it });
-            filled(named.collect())
+            non_empty(named.collect())
         });
         Self {
             nodes,

@@ -12,16 +12,16 @@ use crate::method::{Lookup, Read, Row, Write};
 use crate::server::Server;
 use crate::wire::{
     DatacenterRequest, Decode, DecodeError, Encode, NodeRequest, QueryOptions, Text, encode,
-    parse_filled, record,
+    parse_non_empty, record,
 };
-use crate::{Grants, MethodError, Resource, Right};
+use crate::{MethodError, Permission, Resource, TokenPermissions};
 use herald_base::document::Fields;
 use herald_base::msgpack::{Reader, Writer};
 use herald_gossip::pool::Pool;
 use herald_store::Scope;
 use herald_store::State;
 use herald_store::coordinate::Coordinates;
-use herald_store::coordinate::Location;
+use herald_store::coordinate::NodeCoordinate;
 use herald_types::{
     Coordinate, CoordinateError, Datacenter, Member, MemberStatus, NameError, NodeName,
     RequestContext,
@@ -38,15 +38,15 @@ impl Read for ListNodes {
     type Row<'a> = LocationRecord;
 
     fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
-        refuse_filter(&request.options)?;
+        reject_filter(&request.options)?;
         Ok(Self)
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![Coordinates::below("")]
+        vec![Coordinates::prefix_scope("")]
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         state.catalog.node_count()
     }
 
@@ -58,22 +58,22 @@ impl Read for ListNodes {
         state
             .coordinates
             .list("")
-            .map(|(_, row)| row_of(&row.value))
+            .map(|(_, row)| to_record(&row.value))
     }
 }
 
 /// Lists the coordinate of one node, if it is known.
 #[derive(Debug)]
-pub struct OfNode(Option<NodeName>);
+pub struct GetNode(Option<NodeName>);
 
-impl Read for OfNode {
+impl Read for GetNode {
     const METHOD: &'static str = "Coordinate.Node";
     const FIELD: &'static str = "Coordinates";
     type Request<'a> = NodeRequest<'a>;
     type Row<'a> = LocationRecord;
 
     fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
-        refuse_filter(&request.options)?;
+        reject_filter(&request.options)?;
         Ok(Self(request.node.parse().ok()))
     }
 
@@ -81,11 +81,11 @@ impl Read for OfNode {
         vec![
             self.0
                 .as_ref()
-                .map_or(Coordinates::below(""), Coordinates::scope_of),
+                .map_or(Coordinates::prefix_scope(""), Coordinates::scope_of),
         ]
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         1
     }
 
@@ -96,21 +96,21 @@ impl Read for OfNode {
     ) -> impl Iterator<Item = Self::Row<'a>> {
         self.0
             .iter()
-            .filter_map(|name| state.coordinates.of(name))
-            .map(|row| row_of(&row.value))
+            .filter_map(|name| state.coordinates.for_node(name))
+            .map(|row| to_record(&row.value))
     }
 }
 
 impl Row for LocationRecord {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        grants.allow(Resource::NODE.read(&self.node))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        permissions.allows(Resource::NODE.read(&self.node))
     }
 }
 
 /// Sets a node's coordinate. It becomes visible within about five seconds, if the node exists by
 /// then.
 #[derive(Debug)]
-pub struct Update(pub Location);
+pub struct Update(pub NodeCoordinate);
 
 impl Write for Update {
     const METHOD: &'static str = "Coordinate.Update";
@@ -122,7 +122,7 @@ impl Write for Update {
         Ok(Self(location))
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         encode(&CoordinateUpdate {
             coordinate: Some((&self.0.coordinate).into()),
             node: self.0.node.as_str().into(),
@@ -130,7 +130,7 @@ impl Write for Update {
         })
     }
 
-    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
         vec![Resource::NODE.write(self.0.node.as_str())]
     }
 
@@ -145,10 +145,10 @@ pub struct ListDatacenters;
 
 impl Lookup for ListDatacenters {
     const METHOD: &'static str = "Coordinate.ListDatacenters";
-    const HAS_DATACENTER: bool = false;
+    const ROUTED_BY_DATACENTER: bool = false;
     type Reply = Vec<DatacenterRecord>;
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         let members = server.wan().map(Pool::members).unwrap_or_default();
         by_datacenter(&server.datacenters(), &members, |name| {
             server.wan()?.coordinate_of(name)
@@ -157,7 +157,7 @@ impl Lookup for ListDatacenters {
 }
 
 /// Rejects a filter, because ignoring it would look as if every row matched.
-fn refuse_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
+fn reject_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
     if options.filter.is_empty() {
         return Ok(());
     }
@@ -172,9 +172,9 @@ fn by_datacenter(
     coordinate_of: impl Fn(&str) -> Option<Coordinate>,
 ) -> Vec<DatacenterRecord> {
     let mut found: BTreeMap<&str, Vec<LocationRecord>> = BTreeMap::new();
-    let is_there =
+    let is_present =
         |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
-    for member in members.iter().filter(is_there) {
+    for member in members.iter().filter(is_present) {
         let Some(datacenter) = member.tags.get("dc") else {
             continue;
         };
@@ -207,7 +207,7 @@ fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
     node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
 }
 
-fn row_of(location: &Location) -> LocationRecord {
+fn to_record(location: &NodeCoordinate) -> LocationRecord {
     LocationRecord::new(location.node.as_str(), &location.coordinate)
 }
 
@@ -215,7 +215,7 @@ fn row_of(location: &Location) -> LocationRecord {
 /// are dimensions are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Vector {
-    numbers: [f64; Coordinate::DIMENSIONS],
+    components: [f64; Coordinate::DIMENSIONS],
     /// The number of components in the input.
     count: usize,
 }
@@ -223,16 +223,16 @@ pub struct Vector {
 impl Vector {
     /// Returns the components, or an empty slice if there were too many. That is invalid as well.
     pub(crate) fn as_slice(&self) -> &[f64] {
-        self.numbers.get(..self.count).unwrap_or_default()
+        self.components.get(..self.count).unwrap_or_default()
     }
 }
 
 impl FromIterator<f64> for Vector {
-    fn from_iter<I: IntoIterator<Item = f64>>(numbers: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = f64>>(components: I) -> Self {
         let mut vector = Self::default();
-        for number in numbers {
-            if let Some(kept) = vector.numbers.get_mut(vector.count) {
-                *kept = number;
+        for number in components {
+            if let Some(slot) = vector.components.get_mut(vector.count) {
+                *slot = number;
             }
             vector.count += 1;
         }
@@ -261,9 +261,9 @@ impl crate::wire::schema::Schema for Vector {
 
 impl Encode for Vector {
     fn write(&self, writer: &mut Writer<'_>) {
-        let numbers = self.as_slice();
-        writer.array(numbers.len());
-        for number in numbers {
+        let components = self.as_slice();
+        writer.array(components.len());
+        for number in components {
             writer.float(*number);
         }
     }
@@ -331,7 +331,7 @@ impl LocationRecord {
 }
 
 /// Maximum number of characters of a segment name quoted in an error.
-const SHOWN_MAX: usize = 64;
+const MAX_SEGMENT_CHARS: usize = 64;
 
 /// An invalid coordinate update. No state changed; a retry fails again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -377,17 +377,17 @@ impl CoordinateUpdate<'_> {
     }
 
     /// Validates the update. Returns the datacenter, if one is named, and the node's coordinate.
-    pub fn validate(self) -> Result<(Option<Datacenter>, Location), LocationError> {
+    pub fn validate(self) -> Result<(Option<Datacenter>, NodeCoordinate), LocationError> {
         let datacenter =
-            parse_filled(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;
-        let node = parse_filled(&self.node)?.ok_or(LocationError::NoNode)?;
+            parse_non_empty(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;
+        let node = parse_non_empty(&self.node)?.ok_or(LocationError::NoNode)?;
         if !self.segment.is_empty() {
-            let segment = self.segment.chars().take(SHOWN_MAX).collect();
+            let segment = self.segment.chars().take(MAX_SEGMENT_CHARS).collect();
             return Err(LocationError::Segment { segment });
         }
         let it = self.coordinate.ok_or(LocationError::NoCoordinate)?;
         let coordinate = Coordinate::new(it.vector.as_slice(), it.error, it.adjustment, it.height)?;
-        Ok((datacenter, Location { node, coordinate }))
+        Ok((datacenter, NodeCoordinate { node, coordinate }))
     }
 }
 

@@ -7,7 +7,7 @@ use itertools::Either;
 
 use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
-use herald_rpc::{Call, CallResult, Fault};
+use herald_rpc::{Call, CallResult, ServiceError};
 use herald_store::Scope;
 use herald_store::State;
 use herald_store::catalog::{NodeEntry, WatchKey};
@@ -16,7 +16,7 @@ use herald_types::{Datacenter, NodeName, RequestContext, ServiceName};
 use super::select::all_instances;
 use crate::filter::{HealthRow, NodeRow, RowKind};
 use crate::method::{Read, Write};
-use crate::rpc::{Methods, decode, token};
+use crate::rpc::{RpcService, decode, token};
 use crate::selection::{HealthFilter, Selection, instances_of};
 use crate::server::Server;
 use crate::wire::{
@@ -24,14 +24,14 @@ use crate::wire::{
     KeyringRequest, NodeRequest, QueryMeta, ServiceDumpRequest, encode,
 };
 use crate::{KeyQueryOptions, PoolKeys, event};
-use crate::{MethodError, Resource, Right};
+use crate::{MethodError, Permission, Resource};
 
 /// The error for a keyring operation from a caller without a verified certificate.
-const UNVERIFIED: &str = "gossip keys are listed and changed here only for callers with a verified \
+const UNVERIFIED_CALLER_MESSAGE: &str = "gossip keys are listed and changed here only for callers with a verified \
     certificate (verify_incoming with ca_file, cert_file and key_file): use the keyring command or \
     /v1/operator/keyring on a server";
 /// Maximum number of characters of an operation name quoted in an error.
-const SHOWN_MAX: usize = 64;
+const MAX_OPERATION_CHARS: usize = 64;
 
 /// Broadcasts a user event, as encoded by the originating agent, to all agents of the datacenter.
 /// Fails without sending anything if the event has no name or is too large.
@@ -53,7 +53,7 @@ impl Write for EventFire {
         })
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         let mut request = EventFireRequest {
             name: self.name.as_str().into(),
             payload: &self.payload,
@@ -64,7 +64,7 @@ impl Write for EventFire {
         encode(&request)
     }
 
-    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
         vec![Resource::EVENT.write(&self.name)]
     }
 
@@ -109,7 +109,7 @@ impl Read for NodeInfo {
         }
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         1
     }
 
@@ -138,7 +138,7 @@ impl Read for NodeDump {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        everything()
+        all_catalog_keys()
     }
 
     fn rows<'a>(
@@ -171,13 +171,13 @@ impl Read for ServiceDump {
 
     fn new(request: &ServiceDumpRequest<'_>) -> Result<Self, MethodError> {
         let mut selection = Selection::new(&request.options, RowKind::Health)?
-            .on_nodes(request.node_meta.as_ref(), &request.source);
+            .with_node_options(request.node_meta.as_ref(), &request.source);
         selection.tags = request
             .service_tags
             .iter()
             .map(ToString::to_string)
             .collect();
-        selection.health = HealthFilter::numbered(request.health_filter);
+        selection.health = HealthFilter::from_wire(request.health_filter);
         let names = request
             .service_names
             .iter()
@@ -190,12 +190,12 @@ impl Read for ServiceDump {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        everything()
+        all_catalog_keys()
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         let catalog = &state.catalog;
-        self.selection.weigh(match &self.names {
+        self.selection.estimate_cost(match &self.names {
             Some(names) => {
                 let services = names.iter().filter_map(|name| catalog.service(name));
                 services.map(|entry| entry.len()).sum()
@@ -219,15 +219,15 @@ impl Read for ServiceDump {
                 instance,
                 datacenter,
             };
-            !self.in_mesh && self.selection.takes_row(&row)
+            !self.in_mesh && self.selection.matches_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
-            .filter(|row| self.keeps(row))
+            .filter(|row| self.retain_forwarded(row))
     }
 
     /// Applies every selector except the filter, which is the only one that Consul and older herald
     /// servers apply.
-    fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
+    fn retain_forwarded(&self, row: &CheckServiceNode<'_>) -> bool {
         let (Some(node), Some(service)) = (&row.node, &row.service) else {
             return false;
         };
@@ -246,12 +246,12 @@ impl Read for ServiceDump {
         self.names.as_ref().is_none_or(is_named)
             && self.selection.tags.iter().all(has_tag)
             && self.selection.node_meta.iter().all(has_pair)
-            && self.selection.health.takes(row.status())
+            && self.selection.health.accepts(row.status())
     }
 }
 
 /// Returns the watch keys of all catalog tables.
-pub(super) fn everything() -> Vec<WatchKey> {
+pub(super) fn all_catalog_keys() -> Vec<WatchKey> {
     vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
 
@@ -262,7 +262,7 @@ fn dump<'a>(
 ) -> Option<wire::NodeInfo<'a>> {
     let node = &entry.node;
     selection
-        .takes_row(&NodeRow { node, datacenter })
+        .matches_row(&NodeRow { node, datacenter })
         .then(|| wire::NodeInfo::new(entry))
 }
 
@@ -279,14 +279,14 @@ fn dump<'a>(
 /// # Errors
 /// Fails if the caller has no verified certificate, the operation is unknown, the key is invalid,
 /// the relay factor is too large, or a change is limited to the LAN pool.
-pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> CallResult {
+pub(super) async fn keyring_operation(methods: &RpcService, call: Call<'_>) -> CallResult {
     if !call.verified {
-        return Err(refused(UNVERIFIED));
+        return Err(invalid_request(UNVERIFIED_CALLER_MESSAGE));
     }
     let request: KeyringRequest<'_> = decode(call)?;
-    let operation = operation(&request)?;
+    let operation = parse_operation(&request)?;
     if request.local_only && operation != KeyOperation::List {
-        return Err(refused(
+        return Err(invalid_request(
             "argument LocalOnly can only be used for list operations",
         ));
     }
@@ -294,26 +294,28 @@ pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> Call
         token: token(call),
         ..RequestContext::default()
     };
-    let right = Right {
+    let permission = Permission {
         writes: operation != KeyOperation::List,
         ..Resource::KEYRING.read("")
     };
-    methods.api.authorize(&context, &[right])?;
+    methods.api.authorize(&context, &[permission])?;
     let lan_only = request.local_only || request.forwarded;
-    let asking = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(refused)?;
+    let options = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(invalid_request)?;
     let (api, membership) = (&methods.api, &methods.membership);
-    let answers = api.ask_keys(&context, membership, &operation, asking).await;
+    let results = api
+        .query_keyring(&context, membership, &operation, options)
+        .await;
     Ok(encode(&KeyringReply {
-        responses: answers.iter().map(PoolKeys::response).collect(),
+        responses: results.iter().map(PoolKeys::to_response).collect(),
         meta: QueryMeta::default(),
     }))
 }
 
 /// Parses the requested keyring operation.
-fn operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Fault> {
+fn parse_operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, ServiceError> {
     let key = || match request.key.parse::<Key>() {
-        Ok(key) => Ok(key.octets().to_owned()),
-        Err(error) => Err(refused(error)),
+        Ok(key) => Ok(key.as_bytes().to_owned()),
+        Err(error) => Err(invalid_request(error)),
     };
     match &*request.operation {
         "list" => Ok(KeyOperation::List),
@@ -321,13 +323,15 @@ fn operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Fault> {
         "use" => Ok(KeyOperation::Use(key()?)),
         "remove" => Ok(KeyOperation::Remove(key()?)),
         other => {
-            let shown: String = other.chars().take(SHOWN_MAX).collect();
-            Err(refused(format!("unknown keyring operation {shown:?}")))
+            let truncated: String = other.chars().take(MAX_OPERATION_CHARS).collect();
+            Err(invalid_request(format!(
+                "unknown keyring operation {truncated:?}"
+            )))
         }
     }
 }
 
-fn refused(reason: impl Display) -> Fault {
+fn invalid_request(reason: impl Display) -> ServiceError {
     MethodError::invalid(reason).into()
 }
 #[cfg(test)]

@@ -3,17 +3,17 @@
 //! **Invariant**: a key is stored exactly as given. `a//b`, `/a/b` and `a/./b` are not normalized
 //! to `a/b`, because keys built from URLs or base64 contain such segments.
 
-use herald_base::document::cut;
+use herald_base::document::quote_truncated;
 
 /// Maximum length of a key, in bytes.
-const KEY_OCTETS_MAX: usize = 4_096;
+const MAX_KEY_BYTES: usize = 4_096;
 
 /// An invalid key. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeyError {
     #[error("Must provide key")]
     Missing,
-    #[error("Invalid key: it has {0} octets, at most {KEY_OCTETS_MAX} are allowed")]
+    #[error("Invalid key: it has {0} octets, at most {MAX_KEY_BYTES} are allowed")]
     Length(usize),
     #[error("Invalid key {0}: it must be UTF-8, without NUL and U+FFFD")]
     Character(String),
@@ -24,8 +24,8 @@ pub(super) fn validate(key: &str) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Missing),
         // Decoders replace invalid UTF-8 with U+FFFD.
-        _ if key.contains(['\0', '\u{fffd}']) => Err(KeyError::Character(cut(key))),
-        1..=KEY_OCTETS_MAX => Ok(()),
-        octets => Err(KeyError::Length(octets)),
+        _ if key.contains(['\0', '\u{fffd}']) => Err(KeyError::Character(quote_truncated(key))),
+        1..=MAX_KEY_BYTES => Ok(()),
+        bytes => Err(KeyError::Length(bytes)),
     }
 }

@@ -5,26 +5,26 @@ mod key;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_store::kv::{Entries, Entry, LockDelays, Operation, Refusal, Verb};
+use herald_store::kv::{Entries, Entry, KvError, LockDelays, Operation, Verb};
 use herald_store::{self as store, Scope, State};
 use herald_types::{Datacenter, Index, RequestContext};
 
 use crate::method::{Read, Row, Write};
 use crate::server::Server;
 use crate::wire::{Blob, QueryOptions, Text, encode, record};
-use crate::{Grants, Limits, MethodError, Resource, Right};
+use crate::{Limits, MethodError, Permission, Resource, TokenPermissions};
 
 /// A lock request waits out a lock-delay up to this long. Clients set 1 ms when they want no delay,
 /// but ending a delay takes a Raft round trip.
-const SHORT_DELAY: Duration = Duration::from_millis(100);
+const SHORT_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time that a lock request waits for a short lock-delay to end.
-const SHORT_DELAY_WAIT: Duration = Duration::from_secs(1);
+const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Length to which a session ID is truncated; longer than any valid ID.
-const SESSION_CHARACTERS_MAX: usize = 64;
+const MAX_SESSION_ID_CHARS: usize = 64;
 /// Number of value bytes that take as long to encode as one row.
-const ROW_OCTETS: usize = 1_024;
+const VALUE_BYTES_PER_ROW: usize = 1_024;
 /// Maximum number of rows counted to tell a small response from a large one.
-const COUNTED_MAX: usize = 1_000;
+const MAX_COUNTED_ROWS: usize = 1_000;
 
 record! {
     /// A key with its value.
@@ -57,7 +57,7 @@ record! {
 
 record! {
     /// A read of the key names with a prefix.
-    NamesRequest<'a> {
+    ListKeysRequest<'a> {
         "Prefix" prefix: Text<'a>,
         // The misspelling is Consul's.
         "Seperator" separator: Text<'a>,
@@ -84,35 +84,35 @@ impl<'a> KeyRecord<'a> {
     }
 
     /// Validates this record and builds the store operation for `verb`.
-    pub(super) fn operation(&self, verb: Verb) -> Result<Operation, MethodError> {
+    pub(super) fn to_operation(&self, verb: Verb) -> Result<Operation, MethodError> {
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
             key::validate(&self.key).map_err(MethodError::invalid)?;
         }
         if matches!(verb, Verb::Lock | Verb::Unlock) && self.session.is_empty() {
             return Err(MethodError::invalid("missing session"));
         }
-        let value = verb.sets().then(|| Arc::from(&*self.value.0));
+        let value = verb.sets_value().then(|| Arc::from(&*self.value.0));
         Ok(Operation {
             verb,
             key: (*self.key).into(),
             value: value.unwrap_or_default(),
             flags: self.flags,
             index: Index(self.modify_index),
-            session: self.session.chars().take(SESSION_CHARACTERS_MAX).collect(),
+            session: self.session.chars().take(MAX_SESSION_ID_CHARS).collect(),
         })
     }
 }
 
 impl Row for KeyRecord<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        self.key.redact(grants)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        self.key.redact(permissions)
     }
 }
 
 /// The name of a key.
 impl Row for Text<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        grants.allow(Resource::KEY.read(self))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        permissions.allows(Resource::KEY.read(self))
     }
 }
 
@@ -127,14 +127,14 @@ impl Write for Apply {
     type Reply = bool;
 
     fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
-        let Some(verb) = request.verb.parse().ok().filter(|it: &Verb| it.writes()) else {
+        let Some(verb) = request.verb.parse().ok().filter(|it: &Verb| it.is_write()) else {
             let text = format!("Invalid KVS operation '{}'", request.verb);
             return Err(MethodError::Invalid(text));
         };
-        request.entry.operation(verb).map(Self)
+        request.entry.to_operation(verb).map(Self)
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         let operation = &self.0;
         encode(&ApplyRequest {
             verb: <&str>::from(operation.verb).into(),
@@ -149,7 +149,7 @@ impl Write for Apply {
         })
     }
 
-    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
         vec![Resource::KEY.write(&self.0.key)]
     }
 
@@ -160,8 +160,8 @@ impl Write for Apply {
         match server.commit(context, vec![operation]).await {
             Ok(_) => Ok(has_condition),
             // As in Consul, a failed condition is a `false` reply rather than an error.
-            Err(MethodError::Refused(store::Refusal::Key(refusal))) => match refusal {
-                Refusal::InvalidSession(_) => Err(MethodError::Matched(refusal.to_string())),
+            Err(MethodError::Rejected(store::StoreError::Key(refusal))) => match refusal {
+                KvError::InvalidSession(_) => Err(MethodError::InvalidCompat(refusal.to_string())),
                 _ => Ok(false),
             },
             Err(error) => Err(error),
@@ -174,16 +174,16 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
     validate_size(&operation.key, &operation.value, server.config.limits)?;
     if operation.verb == Verb::Lock {
         let (reader, key) = (&server.reader, &operation.key);
-        let mut watcher = reader.watch(&LockDelays::one(key).into());
-        let delay = || reader.state().keys.delays.get(key).map(|row| row.value);
+        let mut watcher = reader.watch(&LockDelays::name_scope(key).into());
+        let delay = || reader.state().kv.delays.get(key).map(|row| row.value);
         // The writer notifies after publishing, so the first wake-up may be for the start of the
         // delay.
         let ended = async {
-            while delay().is_some_and(|delay| delay <= SHORT_DELAY) {
+            while delay().is_some_and(|delay| delay <= SHORT_LOCK_DELAY) {
                 watcher.changed().await;
             }
         };
-        drop(tokio::time::timeout(SHORT_DELAY_WAIT, ended).await);
+        drop(tokio::time::timeout(SHORT_LOCK_DELAY_TIMEOUT, ended).await);
     }
     Ok(())
 }
@@ -191,12 +191,12 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
 /// Rejects a value that exceeds the limit. Terraform splits its state when the error contains
 /// `too large`.
 pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), MethodError> {
-    let (octets, limit) = (value.len(), limits.value_octets_max);
-    if octets <= limit {
+    let (bytes, limit) = (value.len(), limits.max_value_bytes);
+    if bytes <= limit {
         return Ok(());
     }
-    let key = herald_base::document::cut(key);
-    let text = format!("Value for key {key} is too large ({octets} > {limit} bytes)");
+    let key = herald_base::document::quote_truncated(key);
+    let text = format!("Value for key {key} is too large ({bytes} > {limit} bytes)");
     Err(MethodError::TooLarge(text))
 }
 
@@ -215,16 +215,16 @@ impl Read for Get {
         Ok(Self(request.key.to_string()))
     }
 
-    fn rights(&self) -> Vec<Right<'_>> {
+    fn required_permissions(&self) -> Vec<Permission<'_>> {
         vec![Resource::KEY.read(&self.0)]
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![Entries::one(&self.0)]
+        vec![Entries::name_scope(&self.0)]
     }
 
-    fn size(&self, state: &State) -> usize {
-        state.keys.entries.get(&self.0).map_or(0, weigh)
+    fn estimated_rows(&self, state: &State) -> usize {
+        state.kv.entries.get(&self.0).map_or(0, row_weight)
     }
 
     fn rows<'a>(
@@ -232,7 +232,7 @@ impl Read for Get {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = KeyRecord<'a>> {
-        let row = state.keys.entries.get(&self.0);
+        let row = state.kv.entries.get(&self.0);
         row.map(|row| KeyRecord::new((&self.0, row))).into_iter()
     }
 }
@@ -252,12 +252,12 @@ impl Read for List {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![Entries::below(&self.0)]
+        vec![Entries::prefix_scope(&self.0)]
     }
 
-    fn size(&self, state: &State) -> usize {
-        let rows = state.keys.entries.list(&self.0).take(COUNTED_MAX);
-        rows.map(|(_, row)| weigh(row)).sum()
+    fn estimated_rows(&self, state: &State) -> usize {
+        let rows = state.kv.entries.list(&self.0).take(MAX_COUNTED_ROWS);
+        rows.map(|(_, row)| row_weight(row)).sum()
     }
 
     fn rows<'a>(
@@ -265,7 +265,7 @@ impl Read for List {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = KeyRecord<'a>> {
-        state.keys.entries.list(&self.0).map(KeyRecord::new)
+        state.kv.entries.list(&self.0).map(KeyRecord::new)
     }
 }
 
@@ -280,10 +280,10 @@ pub struct ListKeys {
 impl Read for ListKeys {
     const METHOD: &'static str = "KVS.ListKeys";
     const FIELD: &'static str = "Keys";
-    type Request<'a> = NamesRequest<'a>;
+    type Request<'a> = ListKeysRequest<'a>;
     type Row<'a> = Text<'a>;
 
-    fn new(request: &NamesRequest<'_>) -> Result<Self, MethodError> {
+    fn new(request: &ListKeysRequest<'_>) -> Result<Self, MethodError> {
         Ok(Self {
             prefix: request.prefix.to_string(),
             separator: request.separator.to_string(),
@@ -291,17 +291,17 @@ impl Read for ListKeys {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![Entries::below(&self.prefix)]
+        vec![Entries::prefix_scope(&self.prefix)]
     }
 
-    fn size(&self, state: &State) -> usize {
-        let rows = state.keys.entries.list(&self.prefix);
-        rows.take(COUNTED_MAX).count()
+    fn estimated_rows(&self, state: &State) -> usize {
+        let rows = state.kv.entries.list(&self.prefix);
+        rows.take(MAX_COUNTED_ROWS).count()
     }
 
     fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Text<'a>> {
         let Self { prefix, separator } = self;
-        let names = state.keys.entries.list(prefix).map(move |(name, _)| {
+        let names = state.kv.entries.list(prefix).map(move |(name, _)| {
             let found = name[prefix.len()..].find(separator);
             let found = found.filter(|_| !separator.is_empty());
             found.map_or(name, |at| &name[..prefix.len() + at + separator.len()])
@@ -310,6 +310,6 @@ impl Read for ListKeys {
     }
 }
 
-fn weigh(row: &store::Row<Entry>) -> usize {
-    1 + row.value.value.len() / ROW_OCTETS
+fn row_weight(row: &store::Row<Entry>) -> usize {
+    1 + row.value.value.len() / VALUE_BYTES_PER_ROW
 }

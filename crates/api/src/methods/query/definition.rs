@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use herald_base::document::{Fields, from_field};
-use herald_store::query::{NAME_OCTETS_MAX, Query, QueryRow, Refusal};
+use herald_store::query::{MAX_NAME_BYTES, PreparedQueryError, Query, QueryRow};
 use herald_types::Meta;
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 
 use crate::method::Row;
-use crate::wire::{Map, Text, decode, encode, parse_filled, record};
-use crate::{Grants, MethodError, Resource};
+use crate::wire::{Map, Text, decode, encode, parse_non_empty, record};
+use crate::{MethodError, Resource, TokenPermissions};
 
 /// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
-const OCTETS_MAX: usize = 8 * 1024;
+const MAX_DEFINITION_BYTES: usize = 8 * 1024;
 /// Maximum size of a definition sent by another datacenter. A template grows when it is rendered.
-const REMOTE_OCTETS_MAX: usize = 8 * OCTETS_MAX;
+const MAX_REMOTE_DEFINITION_BYTES: usize = 8 * MAX_DEFINITION_BYTES;
 /// The placeholder for a token that the caller may not see.
 const HIDDEN: &str = "<hidden>";
 
@@ -85,17 +85,17 @@ record! {
 
 impl<'a> PreparedQuery<'a> {
     /// Decodes the definition in a table row.
-    pub(super) fn of(row: &'a QueryRow) -> Self {
+    pub(super) fn from_row(row: &'a QueryRow) -> Self {
         let (query, create_index) = &row.value;
         Self {
             create_index: create_index.0,
             modify_index: row.modify_index.0,
-            ..Self::of_query(query)
+            ..Self::from_query(query)
         }
     }
 
     /// Decodes a stored definition, without its indexes.
-    pub(super) fn of_query(query: &'a Query) -> Self {
+    pub(super) fn from_query(query: &'a Query) -> Self {
         Self {
             id: (&*query.id).into(),
             // Only `into_query` writes these bytes, and checksums protect them.
@@ -125,8 +125,9 @@ impl<'a> PreparedQuery<'a> {
         (self.create_index, self.modify_index) = (0, 0);
         let definition = encode(&self);
         self.validate(definition.len()).map_err(invalid)?;
-        let session = parse_filled(&self.session)
-            .map_err(|_| MethodError::invalid(Refusal::Session(self.session.to_string())))?;
+        let session = parse_non_empty(&self.session).map_err(|_| {
+            MethodError::invalid(PreparedQueryError::Session(self.session.to_string()))
+        })?;
         Ok(Query {
             id: id.into(),
             is_template: self.is_template(),
@@ -140,8 +141,8 @@ impl<'a> PreparedQuery<'a> {
     /// Rejects a definition from another datacenter that is far larger than a stored one can be.
     pub(super) fn validate_size(&self) -> Result<(), MethodError> {
         match encode(self).len() {
-            octets if octets > REMOTE_OCTETS_MAX => Err(MethodError::Invalid(format!(
-                "Invalid prepared query: it has {octets} octets, at most {REMOTE_OCTETS_MAX} are allowed"
+            bytes if bytes > MAX_REMOTE_DEFINITION_BYTES => Err(MethodError::Invalid(format!(
+                "Invalid prepared query: it has {bytes} octets, at most {MAX_REMOTE_DEFINITION_BYTES} are allowed"
             ))),
             _ => Ok(()),
         }
@@ -151,14 +152,14 @@ impl<'a> PreparedQuery<'a> {
         !self.template.kind.is_empty()
     }
 
-    fn validate(&self, octets: usize) -> Result<(), String> {
-        for (what, octets, limit) in [
-            ("Name", self.name.len(), NAME_OCTETS_MAX),
-            ("the definition", octets, OCTETS_MAX),
+    fn validate(&self, bytes: usize) -> Result<(), String> {
+        for (what, bytes, limit) in [
+            ("Name", self.name.len(), MAX_NAME_BYTES),
+            ("the definition", bytes, MAX_DEFINITION_BYTES),
         ] {
-            if octets > limit {
+            if bytes > limit {
                 return Err(format!(
-                    "{what} has {octets} octets, at most {limit} are allowed"
+                    "{what} has {bytes} octets, at most {limit} are allowed"
                 ));
             }
         }
@@ -202,7 +203,7 @@ impl ServiceQuery<'_> {
 
 impl<'a> QueryFailover<'a> {
     /// Returns whether there is any failover target.
-    pub(super) fn names_places(&self) -> bool {
+    pub(super) fn has_targets(&self) -> bool {
         self.nearest > 0 || self.targets().next().is_some()
     }
 
@@ -227,8 +228,8 @@ impl QueryDns<'_> {
         match &*self.ttl {
             "" => Ok(None),
             text => match duration::parse(text) {
-                Ok(Span::Forward(ttl)) => Ok(Some(ttl)),
-                Ok(Span::Backward(_)) => Err(format!("DNS TTL '{text}', must be >=0")),
+                Ok(SignedDuration::NonNegative(ttl)) => Ok(Some(ttl)),
+                Ok(SignedDuration::Negative(_)) => Err(format!("DNS TTL '{text}', must be >=0")),
                 Err(error) => Err(format!("Bad DNS TTL '{text}': {error}")),
             },
         }
@@ -238,8 +239,8 @@ impl QueryDns<'_> {
 /// Hides the token. Each method decides who may see a query, since that depends on how it is
 /// requested.
 impl Row for PreparedQuery<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        if !self.token.is_empty() && !grants.allow(Resource::QUERY.write(&self.name)) {
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        if !self.token.is_empty() && !permissions.allows(Resource::QUERY.write(&self.name)) {
             self.token = HIDDEN.into();
         }
         true

@@ -18,17 +18,17 @@ use herald_types::{Datacenter, NodeName, RequestContext, ServiceName, Status};
 
 use super::definition::{PreparedQuery, ServiceQuery};
 use super::failover;
-use super::run::{ExecuteRequest, QueryResult, RemoteRequest};
-use super::template::{self, Patterns};
+use super::messages::{ExecuteRemoteRequest, ExecuteRequest, QueryResult};
+use super::template::{self, PatternCache};
 use crate::call::Route;
-use crate::error::QueryMiss;
-use crate::rpc::{self, Methods};
+use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
+use crate::error::QueryLookupError;
+use crate::rpc::{self, RpcService};
 use crate::selection::{HealthFilter, Selection, instances_of};
-use crate::turns::{ROW_OCTETS, Turns};
 use crate::wire::{
-    CheckServiceNode, QueryMeta, QuerySource, decode, decode_answer, encode, with_header,
+    CheckServiceNode, QueryMeta, QuerySource, decode, decode_response, encode, with_header,
 };
-use crate::{Api, Grants, MethodError, ReadMeta, Resource};
+use crate::{Api, MethodError, ReadMeta, Resource, TokenPermissions};
 
 /// The agent RPC method name.
 pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
@@ -48,19 +48,19 @@ pub struct QueryInstances {
 
 impl QueryInstances {
     /// Converts a query result, optionally translating addresses to their WAN form.
-    pub fn new(result: QueryResult<'_>, translates: bool) -> Self {
+    pub fn new(result: QueryResult<'_>, translate_addresses: bool) -> Self {
         let view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
-            let warns = checks.any(|check| check.status != Status::Passing.as_str());
+            let has_warning = checks.any(|check| check.status != Status::Passing.as_str());
             let (mut node, mut service) = (
                 row.node?.into_model().ok()?,
                 row.service?.into_model().ok()?,
             );
-            if translates {
-                node.translate();
-                service.translate();
+            if translate_addresses {
+                node.translate_to_wan();
+                service.translate_to_wan();
             }
-            InstanceView::selected(&node, &service, warns).ok()
+            InstanceView::for_prepared_query(&node, &service, has_warning).ok()
         };
         Self {
             service: result.service.parse().ok(),
@@ -74,29 +74,33 @@ impl QueryInstances {
 impl Api {
     /// Executes a query and passes its result to `encoder`. A large result first waits for a permit
     /// from the limiter.
-    pub async fn execute<T: Send + 'static>(
+    pub async fn execute_query<T: Send + 'static>(
         &self,
         context: &RequestContext,
         request: &ExecuteRequest<'_>,
-        turns: &Turns,
+        limiter: &EncodeLimiter,
         encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
         let context = &RequestContext {
             index: None,
             ..context.clone()
         };
-        let Ok(Route::Here(server)) = self.route(context) else {
+        let Ok(Route::Local(server)) = self.route(context) else {
             let (response, meta) =
                 Box::pin(self.forward_execute(context, &encode(request))).await?;
-            return encode_forwarded(response, meta, turns, encoder).await;
+            return encode_forwarded(response, meta, limiter, encoder).await;
         };
-        let (state, meta) = server.long_poll(context, &[]).await?;
-        let query = resolve(&state, &request.name, &server.unreplicated::<Patterns>());
+        let (state, meta) = server.blocking_query(context, &[]).await?;
+        let query = resolve(
+            &state,
+            &request.name,
+            &server.unreplicated::<PatternCache>(),
+        );
         // Authorize first: an unknown token must not learn which queries exist.
-        let grants = self.grants_of_query(context, query.as_ref().ok())?;
+        let permissions = self.query_permissions(context, query.as_ref().ok())?;
         let query = query?;
-        let fails_over = query.service.failover.names_places();
-        let execution = Execution::new(&state, &query, request, self.datacenter(), grants);
+        let fails_over = query.service.failover.has_targets();
+        let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
         let work = move |result: QueryResult<'_>| {
             if fails_over && result.nodes.is_empty() {
                 // Hand the encoder back, to be used on the failover result.
@@ -104,13 +108,13 @@ impl Api {
             }
             Ok(encoder(result, meta))
         };
-        match execution.run(turns, work).await? {
-            Ok(answer) => Ok(answer),
+        match execution.run(limiter, work).await? {
+            Ok(output) => Ok(output),
             Err(encoder) => {
-                let remote = RemoteRequest::new(query, request);
-                let octets = Box::pin(failover::ask_others(server, context, &remote, meta)).await?;
-                let meta = decode::<QueryMeta<'_>>(&octets)?.into();
-                encode_forwarded(octets.into(), meta, turns, encoder).await
+                let remote = ExecuteRemoteRequest::new(query, request);
+                let bytes = Box::pin(failover::fail_over(server, context, &remote, meta)).await?;
+                let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
+                encode_forwarded(bytes.into(), meta, limiter, encoder).await
             }
         }
     }
@@ -131,12 +135,12 @@ impl Api {
         if let Some(fresh) = cached.take_if(|_| !is_expired) {
             return Ok(fresh);
         }
-        let answer = match self.route(context) {
+        let output = match self.route(context) {
             Ok(Route::Forward(remote)) => remote.read(context, EXECUTE, request).await,
-            Ok(Route::Here(_)) => unreachable!("a server runs its own datacenter's queries"),
+            Ok(Route::Local(_)) => unreachable!("a server runs its own datacenter's queries"),
             Err(error) => Err(error),
         };
-        match answer {
+        match output {
             Ok(response) => {
                 let meta = decode::<QueryMeta<'_>>(&response)?.into();
                 Ok((response.into(), meta))
@@ -149,11 +153,11 @@ impl Api {
     }
 
     /// Returns the permissions of the query's own token if it has one, or else those of the caller.
-    fn grants_of_query(
+    fn query_permissions(
         &self,
         context: &RequestContext,
         query: Option<&PreparedQuery<'_>>,
-    ) -> Result<Arc<dyn Grants>, MethodError> {
+    ) -> Result<Arc<dyn TokenPermissions>, MethodError> {
         let mut reader = context.clone();
         if let Some(query) = query.filter(|query| !query.token.is_empty()) {
             reader.token = Some((&*query.token).into());
@@ -164,15 +168,15 @@ impl Api {
 
 /// Decodes a result received from another server and passes it to `encoder`.
 async fn encode_forwarded<T: Send + 'static>(
-    octets: Bytes,
+    bytes: Bytes,
     meta: ReadMeta,
-    turns: &Turns,
+    limiter: &EncodeLimiter,
     encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
 ) -> Result<T, MethodError> {
-    let rows = octets.len() / ROW_OCTETS;
-    let _reservation = turns.reserve(octets.len())?;
-    let work = move || Ok(encoder(decode_answer(&octets)?, meta));
-    turns.run_for(rows, work).await?
+    let rows = bytes.len() / TYPICAL_ROW_BYTES;
+    let _reservation = limiter.reserve(bytes.len())?;
+    let work = move || Ok(encoder(decode_response(&bytes)?, meta));
+    limiter.run_sized(rows, work).await?
 }
 
 fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, MethodError> {
@@ -180,51 +184,57 @@ fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, Me
 }
 
 /// Serves `PreparedQuery.Execute`.
-pub(crate) async fn serve_execute(methods: &Methods, call: Call<'_>) -> CallResult {
+pub(crate) async fn serve_execute(methods: &RpcService, call: Call<'_>) -> CallResult {
     let (request, context) = (rpc::decode(call)?, methods.context(call)?);
     let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
     Ok(methods
         .api
-        .execute(&context, &request, &methods.turns, encoder)
+        .execute_query(&context, &request, &methods.limiter, encoder)
         .await??)
 }
 
 /// Serves `PreparedQuery.ExecuteRemote`: executes a query sent by another datacenter, without
 /// failover.
-pub(crate) async fn serve_execute_remote(methods: &Methods, call: Call<'_>) -> CallResult {
-    let (request, mut context): (RemoteRequest<'_>, _) =
+pub(crate) async fn serve_execute_remote(methods: &RpcService, call: Call<'_>) -> CallResult {
+    let (request, mut context): (ExecuteRemoteRequest<'_>, _) =
         (rpc::decode(call)?, methods.context(call)?);
     let api = &methods.api;
     api.require_local(&context)?;
-    let grants = api.grants_of_query(&context, Some(&request.query))?;
+    let permissions = api.query_permissions(&context, Some(&request.query))?;
     request.query.validate_size()?;
     context.index = None;
     let (state, meta) = api
         .server()?
-        .long_poll(&context, &[])
+        .blocking_query(&context, &[])
         .await
         .map_err(MethodError::from)?;
-    let asked = ExecuteRequest {
+    let requested = ExecuteRequest {
         limit: request.limit,
         connect: request.connect,
         source: request.source,
         ..ExecuteRequest::default()
     };
-    let execution = Execution::new(&state, &request.query, &asked, api.datacenter(), grants);
+    let execution = Execution::new(
+        &state,
+        &request.query,
+        &requested,
+        api.datacenter(),
+        permissions,
+    );
     Ok(execution
-        .run(&methods.turns, move |result| encode_result(&result, meta))
+        .run(&methods.limiter, move |result| encode_result(&result, meta))
         .await??)
 }
 
 /// Finds a query by ID, or else by name.
-pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryMiss> {
+pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryLookupError> {
     match state.queries.find(name) {
-        Some(row) if row.value.0.is_template => Err(QueryMiss::TemplateById),
+        Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
         // The empty name would match the catch-all template.
-        None if name.is_empty() => Err(QueryMiss::NotFound),
+        None if name.is_empty() => Err(QueryLookupError::NotFound),
         found => found
-            .or_else(|| state.queries.named(name))
-            .ok_or(QueryMiss::NotFound),
+            .or_else(|| state.queries.find_by_name(name))
+            .ok_or(QueryLookupError::NotFound),
     }
 }
 
@@ -232,11 +242,11 @@ pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, Que
 pub(super) fn resolve<'a>(
     state: &'a State,
     name: &str,
-    patterns: &Patterns,
+    patterns: &PatternCache,
 ) -> Result<PreparedQuery<'a>, MethodError> {
-    let mut query = PreparedQuery::of(find(state, name)?);
+    let mut query = PreparedQuery::from_row(find(state, name)?);
     if query.is_template() {
-        template::fill(&mut query, name, patterns).map_err(MethodError::invalid)?;
+        template::render(&mut query, name, patterns).map_err(MethodError::invalid)?;
     }
     Ok(query)
 }
@@ -253,7 +263,7 @@ struct Execution {
     /// Whether mesh proxies are requested, which herald does not have.
     in_mesh: bool,
     datacenter: Datacenter,
-    grants: Arc<dyn Grants>,
+    permissions: Arc<dyn TokenPermissions>,
 }
 
 impl Execution {
@@ -262,7 +272,7 @@ impl Execution {
         query: &PreparedQuery<'_>,
         request: &ExecuteRequest<'_>,
         datacenter: &Datacenter,
-        grants: Arc<dyn Grants>,
+        permissions: Arc<dyn TokenPermissions>,
     ) -> Self {
         let service = query.service.service.parse().ok();
         let entry = service.and_then(|name| state.catalog.service(&name));
@@ -270,11 +280,11 @@ impl Execution {
             state: Arc::clone(state),
             definition: encode(query),
             rows: entry.map_or(0, |entry| entry.len()),
-            near: near(state, &query.service, request),
+            near: near_node(state, &query.service, request),
             limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
             in_mesh: request.connect,
             datacenter: datacenter.clone(),
-            grants,
+            permissions,
         }
     }
 
@@ -282,7 +292,7 @@ impl Execution {
     /// permit from the limiter.
     async fn run<T: Send + 'static>(
         self,
-        turns: &Turns,
+        limiter: &EncodeLimiter,
         work: impl FnOnce(QueryResult<'_>) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
         let rows = self.rows;
@@ -295,7 +305,7 @@ impl Execution {
                 ..QueryResult::empty(&query, &self.datacenter)
             }))
         };
-        turns.run_for(rows, work).await?
+        limiter.run_sized(rows, work).await?
     }
 
     /// Selects and orders the instances.
@@ -304,36 +314,36 @@ impl Execution {
         state: &'a State,
         query: &ServiceQuery<'_>,
     ) -> Vec<(&'a NodeEntry, &'a Instance)> {
-        let is_here = !(self.in_mesh || query.connect) && query.peer.is_empty();
+        let is_local = !(self.in_mesh || query.connect) && query.peer.is_empty();
         let name = query
             .service
             .parse::<ServiceName>()
             .ok()
-            .filter(|_| is_here);
-        let mut selection =
-            Selection::default().on_nodes(query.node_meta.as_ref(), &QuerySource::default());
+            .filter(|_| is_local);
+        let mut selection = Selection::default()
+            .with_node_options(query.node_meta.as_ref(), &QuerySource::default());
         selection.near.clone_from(&self.near);
         let instances = name.iter().flat_map(|name| instances_of(state, name));
         let mut instances: Vec<_> = instances
             .filter(|(node, instance)| {
-                selection.takes_node(&node.node)
-                    && takes(query, node, instance)
+                selection.matches_node(&node.node)
+                    && matches_query(query, node, instance)
                     && self
-                        .grants
-                        .allow(Resource::NODE.read(node.node.name.as_str()))
+                        .permissions
+                        .allows(Resource::NODE.read(node.node.name.as_str()))
                     && self
-                        .grants
-                        .allow(Resource::SERVICE.read(instance.service.name.as_str()))
+                        .permissions
+                        .allows(Resource::SERVICE.read(instance.service.name.as_str()))
             })
             .collect();
         // Instances on unreachable nodes are returned only if there are no others.
-        if instances.iter().any(|(node, _)| !node.doubted) {
-            instances.retain(|(node, _)| !node.doubted);
+        if instances.iter().any(|(node, _)| !node.unreachable) {
+            instances.retain(|(node, _)| !node.unreachable);
         }
         // The sorts are stable, so instances at the same distance stay shuffled.
         instances.shuffle(&mut rand::rng());
         let mut instances: Vec<_> = selection
-            .in_order(state, instances.into_iter(), |(node, _)| node)
+            .sort_by_distance(state, instances.into_iter(), |(node, _)| node)
             .collect();
         // A node is nearest to itself, even before it has a coordinate.
         instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
@@ -343,7 +353,7 @@ impl Execution {
 }
 
 /// Returns whether an instance has the health, metadata and tags that a query requires.
-fn takes(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> bool {
+fn matches_query(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> bool {
     let health = if query.only_passing {
         HealthFilter::Passing
     } else {
@@ -362,7 +372,7 @@ fn takes(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> boo
         .map(|entry| &entry.check);
     let mut pairs = query.service_meta.iter().flat_map(|map| &map.0);
     let service = &instance.service;
-    checks.all(|check| health.takes(check.status) || is_ignored(check.id.as_str()))
+    checks.all(|check| health.accepts(check.status) || is_ignored(check.id.as_str()))
         && pairs.all(|(key, value)| service.meta.get(key) == Some(value))
         && query
             .tags
@@ -375,12 +385,16 @@ fn takes(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> boo
 }
 
 /// Returns the node from which distances are measured. The request overrides the definition.
-fn near(state: &State, query: &ServiceQuery<'_>, request: &ExecuteRequest<'_>) -> Option<NodeName> {
-    let asked = &request.source.node;
-    match if asked.is_empty() {
+fn near_node(
+    state: &State,
+    query: &ServiceQuery<'_>,
+    request: &ExecuteRequest<'_>,
+) -> Option<NodeName> {
+    let requested = &request.source.node;
+    match if requested.is_empty() {
         &*query.near
     } else {
-        asked
+        requested
     } {
         "_agent" => request.agent.node.parse().ok(),
         "_ip" => match state.catalog.owner_of(request.source.ip.parse().ok()?)? {

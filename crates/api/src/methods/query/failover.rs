@@ -8,9 +8,9 @@ use itertools::Itertools as _;
 use herald_types::{Datacenter, RequestContext};
 
 use super::definition::{FailoverTarget, QueryFailover};
-use super::run::{QueryResult, RemoteRequest};
+use super::messages::{ExecuteRemoteRequest, QueryResult};
 use crate::server::Server;
-use crate::wire::{DecodeError, QueryMeta, Text, answer_field, encode, record, with_header};
+use crate::wire::{DecodeError, QueryMeta, Text, encode, record, response_field, with_header};
 use crate::{MethodError, ReadMeta, RemoteError};
 
 /// The agent RPC method name.
@@ -27,34 +27,34 @@ record! {
 
 /// A failover destination.
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Place<'a> {
+enum Destination<'a> {
     Datacenter(Datacenter),
     /// A peered cluster. herald has no peering, so it counts as tried and empty.
     Peer(Text<'a>),
 }
 
 /// Returns the encoded result of the first datacenter that has instances, or else an empty result.
-pub(super) async fn ask_others(
+pub(super) async fn fail_over(
     server: &Server,
     context: &RequestContext,
-    request: &RemoteRequest<'_>,
+    request: &ExecuteRemoteRequest<'_>,
     meta: ReadMeta,
 ) -> Result<Vec<u8>, MethodError> {
     let mut empty = QueryResult::empty(&request.query, &server.config.datacenter);
     let others = server.datacenters().split_off(1);
-    for place in places(&request.query.service.failover, &others) {
+    for destination in destinations(&request.query.service.failover, &others) {
         empty.failovers += 1;
-        let datacenter = match place {
-            Place::Datacenter(datacenter) => datacenter,
-            Place::Peer(peer) => {
+        let datacenter = match destination {
+            Destination::Datacenter(datacenter) => datacenter,
+            Destination::Peer(peer) => {
                 (empty.datacenter, empty.peer) = (Text::default(), peer);
                 continue;
             }
         };
-        match ask(server, context, &datacenter, request).await {
-            Ok(Some(octets)) => {
+        match execute_remote(server, context, &datacenter, request).await {
+            Ok(Some(bytes)) => {
                 return Ok(with_header(
-                    &octets,
+                    &bytes,
                     &Attempts {
                         count: empty.failovers,
                     },
@@ -71,37 +71,37 @@ pub(super) async fn ask_others(
 
 /// Lists the nearest datacenters and then the named targets, omitting duplicates and unknown
 /// datacenters.
-fn places<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<Place<'a>> {
+fn destinations<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<Destination<'a>> {
     let nearest = others.iter().take(failover.nearest.try_into().unwrap_or(0));
     let named = failover
         .targets()
         .filter_map(|FailoverTarget { peer, datacenter }| {
             if !peer.is_empty() {
-                return Some(Place::Peer(peer));
+                return Some(Destination::Peer(peer));
             }
             datacenter
                 .parse()
                 .ok()
                 .filter(|it| others.contains(it))
-                .map(Place::Datacenter)
+                .map(Destination::Datacenter)
         });
     nearest
         .cloned()
-        .map(Place::Datacenter)
+        .map(Destination::Datacenter)
         .chain(named)
         .unique()
         .collect()
 }
 
 /// Returns the encoded result of one datacenter, or `None` if it has no instances.
-async fn ask(
+async fn execute_remote(
     server: &Server,
     context: &RequestContext,
     datacenter: &Datacenter,
-    request: &RemoteRequest<'_>,
+    request: &ExecuteRemoteRequest<'_>,
 ) -> Result<Option<Vec<u8>>, MethodError> {
     if server
-        .across
+        .wan_router
         .as_ref()
         .is_some_and(|wan| wan.is_unreachable(datacenter, context.consistency))
     {
@@ -113,17 +113,17 @@ async fn ask(
         ..context.clone()
     };
     let remote = server.remote(datacenter)?;
-    let answer = remote
+    let response = remote
         .read(&context, EXECUTE_REMOTE, &encode(request))
         .await;
     // Remember the failure, so that the next queries skip this datacenter without waiting for a
     // timeout.
-    if answer.as_ref().is_err_and(|error| !error.is_refusal()) {
-        remote.servers.note_failure(context.consistency);
+    if response.as_ref().is_err_and(|error| !error.is_rejection()) {
+        remote.servers.record_failure(context.consistency);
     }
-    let octets = answer?;
-    let rows = answer_field(&octets, "Nodes")?
+    let bytes = response?;
+    let rows = response_field(&bytes, "Nodes")?
         .array()
         .map_err(DecodeError::from)?;
-    Ok((rows > 0).then_some(octets))
+    Ok((rows > 0).then_some(bytes))
 }

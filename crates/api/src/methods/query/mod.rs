@@ -7,7 +7,7 @@
 mod definition;
 mod execute;
 mod failover;
-mod run;
+mod messages;
 mod template;
 
 use std::sync::Arc;
@@ -16,14 +16,14 @@ pub use self::definition::PreparedQuery;
 pub use self::execute::QueryInstances;
 pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
 pub(super) use self::failover::EXECUTE_REMOTE;
-pub use self::run::ExecuteRequest;
-use self::template::Patterns;
-use crate::error::QueryMiss;
+pub use self::messages::ExecuteRequest;
+use self::template::PatternCache;
+use crate::error::QueryLookupError;
 use crate::method::{Read, Write};
 use crate::server::Server;
 use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record};
-use crate::{Denial, Grants, MethodError, Resource, Right};
-use herald_store::query::{COUNT_MAX, Operation, Queries, Query, QueryRow, Refusal};
+use crate::{AccessDenied, MethodError, Permission, Resource, TokenPermissions};
+use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Query, QueryRow};
 use herald_store::{self as store, Scope, State};
 use herald_types::{Datacenter, RequestContext};
 
@@ -55,12 +55,12 @@ impl Apply {
                 "ID must be empty when creating a new prepared query",
             ));
         }
-        Ok(Self(Operation::Create(validated(query)?, COUNT_MAX)))
+        Ok(Self(Operation::Create(validate(query)?, MAX_QUERIES)))
     }
 
     /// Validates a query that replaces the one with the same ID.
     pub fn update(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
-        Ok(Self(Operation::Update(validated(query)?)))
+        Ok(Self(Operation::Update(validate(query)?)))
     }
 
     /// Deletes a query.
@@ -99,7 +99,7 @@ impl Write for Apply {
         }
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         let verb = match self.0 {
             Operation::Create(..) => "create",
             Operation::Update(_) => "update",
@@ -107,7 +107,7 @@ impl Write for Apply {
         };
         let mut query = self
             .new_query()
-            .map(PreparedQuery::of_query)
+            .map(PreparedQuery::from_query)
             .unwrap_or_default();
         query.id = self.id().into();
         encode(&ApplyRequest {
@@ -118,21 +118,26 @@ impl Write for Apply {
 
     /// Requires write permission on both the old and the new name. An unnamed query belongs to its
     /// session's node.
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         let old = state.queries.find(self.id()).map(|row| &row.value.0);
-        let right = |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
-            Some(session) if !query.is_named() => {
-                Resource::SESSION.write(session.value.node.as_str())
-            }
-            _ => Resource::QUERY.write(&query.name),
-        };
-        let mut rights: Vec<_> = old.into_iter().chain(self.new_query()).map(right).collect();
+        let permission =
+            |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
+                Some(session) if !query.is_named() => {
+                    Resource::SESSION.write(session.value.node.as_str())
+                }
+                _ => Resource::QUERY.write(&query.name),
+            };
+        let mut required: Vec<_> = old
+            .into_iter()
+            .chain(self.new_query())
+            .map(permission)
+            .collect();
         if old.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
             // yet.
-            rights.push(Resource::QUERY.write(""));
+            required.push(Resource::QUERY.write(""));
         }
-        rights
+        required
     }
 
     async fn run(
@@ -148,7 +153,7 @@ impl Write for Apply {
                 .unwrap_or_default();
             let (state, limit) = (
                 server.reader.state(),
-                server.config.limits.client_queries_max,
+                server.config.limits.max_prepared_queries_per_client,
             );
             let own = state
                 .queries
@@ -164,9 +169,9 @@ impl Write for Apply {
         }
         let id = self.id().to_owned();
         match server.commit(context, vec![self.0]).await {
-            Err(MethodError::Refused(store::Refusal::Query(full @ Refusal::Full(_)))) => {
-                Err(MethodError::TooMany(full.to_string()))
-            }
+            Err(MethodError::Rejected(store::StoreError::Query(
+                full @ PreparedQueryError::Full(_),
+            ))) => Err(MethodError::TooMany(full.to_string())),
             committed => committed.map(|_| id),
         }
     }
@@ -191,14 +196,18 @@ impl Read for List {
         vec![Queries::scope()]
     }
 
-    fn admit(&mut self, state: &State, grants: &dyn Grants) -> Result<(), MethodError> {
+    fn check_state(
+        &mut self,
+        state: &State,
+        permissions: &dyn TokenPermissions,
+    ) -> Result<(), MethodError> {
         let queries = state.queries.all().map(|row| &row.value.0);
-        let shown = queries.filter(|query| grants.allow(Resource::QUERY.read(&query.name)));
-        self.0 = shown.map(|query| Arc::clone(&query.id)).collect();
+        let visible = queries.filter(|query| permissions.allows(Resource::QUERY.read(&query.name)));
+        self.0 = visible.map(|query| Arc::clone(&query.id)).collect();
         Ok(())
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         self.0.len()
     }
 
@@ -208,7 +217,7 @@ impl Read for List {
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let rows = self.0.iter().filter_map(|id| state.queries.find(id));
-        rows.map(PreparedQuery::of)
+        rows.map(PreparedQuery::from_row)
     }
 }
 
@@ -230,14 +239,21 @@ impl Read for Get {
         vec![Queries::scope()]
     }
 
-    fn admit(&mut self, state: &State, grants: &dyn Grants) -> Result<(), MethodError> {
+    fn check_state(
+        &mut self,
+        state: &State,
+        permissions: &dyn TokenPermissions,
+    ) -> Result<(), MethodError> {
         require_read(
-            state.queries.find(&self.0).ok_or(QueryMiss::NotFound)?,
-            grants,
+            state
+                .queries
+                .find(&self.0)
+                .ok_or(QueryLookupError::NotFound)?,
+            permissions,
         )
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         1
     }
 
@@ -249,7 +265,7 @@ impl Read for Get {
         state
             .queries
             .find(&self.0)
-            .map(PreparedQuery::of)
+            .map(PreparedQuery::from_row)
             .into_iter()
     }
 }
@@ -273,11 +289,15 @@ impl Read for Explain {
         vec![Queries::scope()]
     }
 
-    fn admit(&mut self, state: &State, grants: &dyn Grants) -> Result<(), MethodError> {
-        require_read(execute::find(state, &self.0)?, grants)
+    fn check_state(
+        &mut self,
+        state: &State,
+        permissions: &dyn TokenPermissions,
+    ) -> Result<(), MethodError> {
+        require_read(execute::find(state, &self.0)?, permissions)
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         1
     }
 
@@ -286,23 +306,25 @@ impl Read for Explain {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        execute::resolve(state, &self.0, &Patterns::default()).into_iter()
+        execute::resolve(state, &self.0, &PatternCache::default()).into_iter()
     }
 }
 
 /// Validates a definition. A template must render successfully for its own name.
-fn validated(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
+fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
     let query = definition.clone().into_query()?;
     if query.is_template {
-        let trial = template::fill(&mut definition, &query.name, &Patterns::default());
+        let trial = template::render(&mut definition, &query.name, &PatternCache::default());
         trial.map_err(MethodError::invalid)?;
     }
     Ok(query)
 }
 
 /// Checks permission to read a query. Anyone who knows its ID may read an unnamed query.
-fn require_read(row: &QueryRow, grants: &dyn Grants) -> Result<(), MethodError> {
+fn require_read(row: &QueryRow, permissions: &dyn TokenPermissions) -> Result<(), MethodError> {
     let query = &row.value.0;
-    let is_allowed = !query.is_named() || grants.allow(Resource::QUERY.read(&query.name));
-    Ok(is_allowed.then_some(()).ok_or(Denial::MissingRight)?)
+    let is_allowed = !query.is_named() || permissions.allows(Resource::QUERY.read(&query.name));
+    Ok(is_allowed
+        .then_some(())
+        .ok_or(AccessDenied::MissingPermission)?)
 }

@@ -11,9 +11,9 @@ use crate::wire::Text;
 /// The only supported template type.
 const PREFIX_MATCH: &str = "name_prefix_match";
 /// Maximum number of compiled regular expressions that a server caches.
-const PATTERNS_MAX: usize = 128;
+const MAX_CACHED_PATTERNS: usize = 128;
 /// Maximum number of capture groups. Each group adds to the cost of every matching step.
-const GROUPS_MAX: usize = 16;
+const MAX_GROUPS: usize = 16;
 
 /// An invalid template. No state changed; a retry fails again.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,7 +22,7 @@ pub(super) enum TemplateError {
     Type(String),
     #[error("failed compiling template: Bad Regexp: {0}")]
     Regexp(#[from] PatternError),
-    #[error("failed compiling template: Bad Regexp: it has more than {GROUPS_MAX} groups")]
+    #[error("failed compiling template: Bad Regexp: it has more than {MAX_GROUPS} groups")]
     Groups,
     #[error(
         "failed compiling template: Bad format '{0}': only ${{name.full}}, ${{name.prefix}}, \
@@ -34,33 +34,33 @@ pub(super) enum TemplateError {
 /// A cache of compiled regular expressions, since compiling one takes longer than executing a
 /// query.
 #[derive(Debug, Default)]
-pub(super) struct Patterns(Mutex<HashMap<String, Pattern>>);
+pub(super) struct PatternCache(Mutex<HashMap<String, Pattern>>);
 
-impl Patterns {
+impl PatternCache {
     fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
-        let kept = || self.0.lock().expect("the lock is not poisoned");
-        if let Some(pattern) = kept().get(expression) {
+        let cache = || self.0.lock().expect("the lock is not poisoned");
+        if let Some(pattern) = cache().get(expression) {
             return Ok(pattern.clone());
         }
         // Compile without holding the lock, so that other queries are not blocked.
         let pattern = Pattern::new(expression)?;
-        if pattern.group_count() > GROUPS_MAX {
+        if pattern.group_count() > MAX_GROUPS {
             return Err(TemplateError::Groups);
         }
-        let mut kept = kept();
-        if kept.len() >= PATTERNS_MAX {
-            kept.clear();
+        let mut cache = cache();
+        if cache.len() >= MAX_CACHED_PATTERNS {
+            cache.clear();
         }
-        kept.insert(expression.to_owned(), pattern.clone());
+        cache.insert(expression.to_owned(), pattern.clone());
         Ok(pattern)
     }
 }
 
 /// Renders a template for `name`, which starts with the template's own name, ignoring case.
-pub(super) fn fill(
+pub(super) fn render(
     query: &mut PreparedQuery<'_>,
     name: &str,
-    patterns: &Patterns,
+    patterns: &PatternCache,
 ) -> Result<(), TemplateError> {
     if query.template.kind != PREFIX_MATCH {
         return Err(TemplateError::Type(query.template.kind.to_string()));
@@ -73,9 +73,9 @@ pub(super) fn fill(
             expression => patterns.compile(expression)?.groups(name),
         },
     };
-    for text in texts(&mut query.service).filter(|text| text.contains("${")) {
-        let filled = variables.fill(text);
-        *text = filled
+    for text in templated_strings(&mut query.service).filter(|text| text.contains("${")) {
+        let output = variables.substitute(text);
+        *text = output
             .ok_or_else(|| TemplateError::Format(text.to_string()))?
             .into();
     }
@@ -86,7 +86,9 @@ pub(super) fn fill(
 }
 
 /// Returns the strings in which variables are substituted. Map keys are excluded.
-fn texts<'s, 'a>(service: &'s mut ServiceQuery<'a>) -> impl Iterator<Item = &'s mut Text<'a>> {
+fn templated_strings<'s, 'a>(
+    service: &'s mut ServiceQuery<'a>,
+) -> impl Iterator<Item = &'s mut Text<'a>> {
     let failover = &mut service.failover;
     let lists = [
         &mut service.tags,
@@ -115,20 +117,20 @@ struct Variables<'a> {
 impl Variables<'_> {
     /// Replaces each `${…}` in `text`; `$${` is an escaped `${`. Returns `None` if a variable is
     /// unknown or unterminated.
-    fn fill(&self, mut text: &str) -> Option<String> {
-        let mut filled = String::new();
+    fn substitute(&self, mut text: &str) -> Option<String> {
+        let mut output = String::new();
         while let Some((before, after)) = text.split_once("${") {
-            filled.push_str(before);
+            output.push_str(before);
             let (value, rest) = if before.ends_with('$') {
                 ("{", after)
             } else {
                 let (variable, rest) = after.split_once('}')?;
                 (self.value(variable.trim())?, rest)
             };
-            filled.push_str(value);
+            output.push_str(value);
             text = rest;
         }
-        Some(filled + text)
+        Some(output + text)
     }
 
     fn value(&self, variable: &str) -> Option<&str> {
@@ -154,7 +156,7 @@ mod tests {
     use super::*;
 
     /// Renders `text` as the service name of a template called `geo-`.
-    fn filled(text: &str, name: &str) -> Result<String, TemplateError> {
+    fn rendered(text: &str, name: &str) -> Result<String, TemplateError> {
         let mut query = PreparedQuery {
             name: "geo-".into(),
             ..PreparedQuery::default()
@@ -162,7 +164,7 @@ mod tests {
         query.template.kind = PREFIX_MATCH.into();
         query.template.regexp = "^geo-([a-z]+)(-(.+))?$".into();
         query.service.service = text.into();
-        fill(&mut query, name, &Patterns::default())?;
+        render(&mut query, name, &PatternCache::default())?;
         Ok(query.service.service.into_owned())
     }
 
@@ -184,23 +186,23 @@ mod tests {
             ("$a $${b} }", "geo-db", "$a ${b} }"),
             ("${name.suffix}", "geo-${name.full}", "${name.full}"),
         ] {
-            assert_eq!(filled(text, name).unwrap(), expected, "{text}");
+            assert_eq!(rendered(text, name).unwrap(), expected, "{text}");
         }
     }
 
     #[test]
-    fn an_expression_has_few_groups() {
-        let compile = |groups| Patterns::default().compile(&"(a)".repeat(groups)).err();
+    fn capture_groups_are_limited() {
+        let compile = |groups| PatternCache::default().compile(&"(a)".repeat(groups)).err();
         assert_eq!([16, 17].map(compile), [None, Some(TemplateError::Groups)]);
     }
 
     #[test]
-    fn the_prefix_is_cut_off_in_any_case() {
-        assert_eq!(filled("${name.suffix}", "GEO-DB").unwrap(), "DB");
+    fn prefix_is_stripped_case_insensitively() {
+        assert_eq!(rendered("${name.suffix}", "GEO-DB").unwrap(), "DB");
     }
 
     #[test]
-    fn other_variables_and_functions_are_mistakes() {
+    fn unknown_variables_and_functions_are_errors() {
         for text in [
             "${name}",
             "${name.full",
@@ -209,7 +211,7 @@ mod tests {
             "${}",
         ] {
             assert_eq!(
-                filled(text, "geo-"),
+                rendered(text, "geo-"),
                 Err(TemplateError::Format(text.to_owned()))
             );
         }

@@ -4,18 +4,22 @@ use std::time::Duration;
 
 use herald_base::clock;
 use herald_store::State;
-use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Refusal, Registration};
+use herald_store::catalog::{
+    Catalog, CatalogError, Deregistration, NodeEntry, Operation, Registration,
+};
 use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, is_dns_label};
 
 use crate::method::Write;
 use crate::server::Server;
-use crate::wire::{DeregisterRequest, NodeService, OwnDeregisterRequest, RegisterRequest, encode};
-use crate::{MethodError, Resource, Right};
+use crate::wire::{
+    AgentDeregisterRequest, DeregisterRequest, NodeService, RegisterRequest, encode,
+};
+use crate::{MethodError, Permission, Resource};
 
 /// Maximum wait for gossip to determine whether a node has replaced another one.
-const SETTLED: Duration = Duration::from_millis(1_500);
+const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Polling interval during that wait.
-const LOOK: Duration = Duration::from_millis(50);
+const NAME_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Adds or replaces a node, optionally with a service and checks.
 #[derive(Debug)]
@@ -54,18 +58,18 @@ impl Write for Register {
         })
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         encode(&RegisterRequest::new(&self.registration))
     }
 
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
-        rights_to_register(&self.registration, state)
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
+        register_permissions(&self.registration, state)
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let (registration, mut operations) = (self.registration, Vec::new());
         if self.by_agent {
-            let own = claim(
+            let own = claim_node(
                 server,
                 context,
                 &registration.node.name,
@@ -75,7 +79,7 @@ impl Write for Register {
             // A registration that updates the node performs the same ownership check by itself.
             operations.extend(own.filter(|_| registration.skip_node_update));
         }
-        warn_of_names(&registration, &server.reader.catalog());
+        warn_about_names(&registration, &server.reader.catalog());
         if let Some(service) = registration.service.as_ref().filter(|_| self.in_mesh)
             && server.reader.catalog().service(&service.name).is_none()
         {
@@ -92,80 +96,80 @@ impl Write for Register {
 /// Removes a node, a service or a check. A missing entry is not an error.
 #[derive(Debug)]
 pub struct Deregister {
-    what: Deregistration,
+    target: Deregistration,
     /// The node ID of the agent that is removing its own entry. Consul agents do not send it.
-    machine: Option<NodeId>,
+    node_id: Option<NodeId>,
     by_agent: bool,
 }
 
 impl Deregister {
     /// Creates a deregistration. If a node ID is given, it applies only while the node has that ID.
-    pub fn by(machine: Option<NodeId>, what: Deregistration) -> Self {
+    pub fn with_owner(node_id: Option<NodeId>, target: Deregistration) -> Self {
         Self {
-            what,
-            machine,
-            by_agent: machine.is_some(),
+            target,
+            node_id,
+            by_agent: node_id.is_some(),
         }
     }
 }
 
 impl Write for Deregister {
     const METHOD: &'static str = "Catalog.Deregister";
-    type Request<'a> = OwnDeregisterRequest<'a>;
+    type Request<'a> = AgentDeregisterRequest<'a>;
     type Reply = ();
 
-    fn new(own: OwnDeregisterRequest<'_>) -> Result<Self, MethodError> {
-        let (_, what) = own.request.validate().map_err(MethodError::invalid)?;
+    fn new(own: AgentDeregisterRequest<'_>) -> Result<Self, MethodError> {
+        let (_, target) = own.request.validate().map_err(MethodError::invalid)?;
         Ok(Self {
-            what,
-            machine: own.node_id.parse().ok(),
+            target,
+            node_id: own.node_id.parse().ok(),
             by_agent: true,
         })
     }
 
-    fn request(&self) -> Vec<u8> {
-        encode(&OwnDeregisterRequest {
+    fn encode_request(&self) -> Vec<u8> {
+        encode(&AgentDeregisterRequest {
             node_id: self
-                .machine
+                .node_id
                 .map(|id| id.to_string().into())
                 .unwrap_or_default(),
-            request: DeregisterRequest::new(&self.what),
+            request: DeregisterRequest::new(&self.target),
         })
     }
 
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
-        rights_to_deregister(&self.what, state)
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
+        deregister_permissions(&self.target, state)
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let mut operations = Vec::new();
         if self.by_agent {
-            operations.extend(claim(server, context, self.what.node(), self.machine).await?);
+            operations.extend(claim_node(server, context, self.target.node(), self.node_id).await?);
         }
-        operations.push(Operation::Deregister(self.what));
+        operations.push(Operation::Deregister(self.target));
         server.commit(context, operations).await.map(drop)
     }
 }
 
 /// Returns the permissions needed for everything that a registration writes or replaces.
-pub(crate) fn rights_to_register<'a>(
+pub(crate) fn register_permissions<'a>(
     registration: &'a Registration,
     state: &'a State,
-) -> Vec<Right<'a>> {
+) -> Vec<Permission<'a>> {
     let (node, service) = (&registration.node, registration.service.as_ref());
-    let (mut host, mut rights) = (state.catalog.node(&node.name), Vec::new());
+    let (mut host, mut permissions) = (state.catalog.node(&node.name), Vec::new());
     if !registration.skip_node_update || host.is_none() {
-        rights.push(Resource::NODE.write(node.name.as_str()));
+        permissions.push(Resource::NODE.write(node.name.as_str()));
         // A known ID with a new name renames that node.
         let renamed = node.id.and_then(|id| state.catalog.node_by_id(id));
-        rights.extend(renamed.map(|entry| right_to_change(entry, None)));
+        permissions.extend(renamed.map(|entry| write_permission(entry, None)));
         host = renamed.or(host);
     }
-    rights.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
-    let Some(host) = host else { return rights };
+    permissions.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
+    let Some(host) = host else { return permissions };
     let new = service.map(|service| &service.id);
     let replaced = new.filter(|id| host.instance(id).is_some());
-    rights.extend(replaced.map(|id| right_to_change(host, Some(id))));
+    permissions.extend(replaced.map(|id| write_permission(host, Some(id))));
     for check in &registration.checks {
         let replaced = host.check(&check.id).map(|entry| &entry.check);
         let owners = replaced
@@ -173,30 +177,30 @@ pub(crate) fn rights_to_register<'a>(
             .chain([check])
             .map(|it| it.service_id.as_ref());
         let others = owners.filter(|owner| owner.is_none() || *owner != new);
-        rights.extend(others.map(|owner| right_to_change(host, owner)));
+        permissions.extend(others.map(|owner| write_permission(host, owner)));
     }
-    rights
+    permissions
 }
 
 /// Returns the permissions needed for a deregistration.
-pub(crate) fn rights_to_deregister<'a>(
-    what: &'a Deregistration,
+pub(crate) fn deregister_permissions<'a>(
+    target: &'a Deregistration,
     state: &'a State,
-) -> Vec<Right<'a>> {
-    let Some(host) = state.catalog.node(what.node()) else {
-        return vec![Resource::NODE.write(what.node().as_str())];
+) -> Vec<Permission<'a>> {
+    let Some(host) = state.catalog.node(target.node()) else {
+        return vec![Resource::NODE.write(target.node().as_str())];
     };
-    let owner = match what {
+    let owner = match target {
         Deregistration::Node(_) => None,
         Deregistration::Service(_, id) => Some(id),
         Deregistration::Check(_, id) => host.check(id).and_then(|it| it.check.service_id.as_ref()),
     };
-    vec![right_to_change(host, owner)]
+    vec![write_permission(host, owner)]
 }
 
 /// Returns the permission to change an instance on `host`, or the node itself if there is no such
 /// instance.
-fn right_to_change<'a>(host: &'a NodeEntry, instance: Option<&ServiceId>) -> Right<'a> {
+fn write_permission<'a>(host: &'a NodeEntry, instance: Option<&ServiceId>) -> Permission<'a> {
     match instance.and_then(|id| host.instance(id)) {
         Some(instance) => Resource::SERVICE.write(instance.service.name.as_str()),
         None => Resource::NODE.write(host.node.name.as_str()),
@@ -209,37 +213,37 @@ fn right_to_change<'a>(host: &'a NodeEntry, instance: Option<&ServiceId>) -> Rig
 /// # Errors
 /// Fails if gossip has rejected the name for an agent at the caller's address, because another live
 /// agent has it.
-async fn claim(
+async fn claim_node(
     server: &Server,
     context: &RequestContext,
     node: &NodeName,
     id: Option<NodeId>,
 ) -> Result<Option<Operation>, MethodError> {
     // The agent may have just replaced another one, so give gossip time to find out.
-    let until = clock::now() + SETTLED;
-    while server.reader.catalog().is_taken(node, id) && clock::now() < until {
-        tokio::time::sleep(LOOK).await;
+    let deadline = clock::now() + NAME_CONFLICT_TIMEOUT;
+    while server.reader.catalog().is_name_taken(node, id) && clock::now() < deadline {
+        tokio::time::sleep(NAME_CONFLICT_POLL_INTERVAL).await;
     }
     if let (Some(pools), Some(source)) = (&server.membership, context.source)
-        && pools.lan.refuses(node.as_str(), source)
+        && pools.lan.rejected_name_claim(node.as_str(), source)
     {
         let owner = server
             .reader
             .catalog()
             .node(node)
             .and_then(|entry| entry.node.id);
-        let refusal = Refusal::NodeNameTaken {
+        let error = CatalogError::NodeNameTaken {
             name: node.to_string(),
             owner: owner.map(|id| id.to_string()).unwrap_or_default(),
         };
-        return Err(MethodError::Refused(refusal.into()));
+        return Err(MethodError::Rejected(error.into()));
     }
-    Ok(id.map(|id| Operation::Own(node.clone(), id)))
+    Ok(id.map(|id| Operation::CheckOwnership(node.clone(), id)))
 }
 
 /// Warns about names in a registration that will cause trouble for clients. Only names missing from
 /// the `known` catalog are logged, so that each is reported once rather than on every write.
-fn warn_of_names(registration: &Registration, known: &Catalog) {
+fn warn_about_names(registration: &Registration, known: &Catalog) {
     let node = &registration.node.name;
     if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
         tracing::warn!(
@@ -248,7 +252,7 @@ fn warn_of_names(registration: &Registration, known: &Catalog) {
         );
     }
     if let Some(service) = &registration.service
-        && let Err(error) = Failover::of(&service.meta)
+        && let Err(error) = Failover::from_meta(&service.meta)
         && known
             .node(node)
             .is_none_or(|it| it.instance(&service.id).is_none())

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use serde_json::{Value, json};
 
 use herald_base::msgpack::Writer;
-use herald_rpc::Fault;
+use herald_rpc::ServiceError;
 
-use crate::methods::fixture::{Fixture, read, recorded, written};
+use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls, to_msgpack};
 use crate::wire::{
     DeregisterRequest, HealthCheck, HealthChecksReply, Map, Node, NodeRequest, NodeService,
     NodeServiceListReply, NodesReply, RegisterRequest, ServiceAddress, ServiceNodesReply,
@@ -34,47 +34,49 @@ fn node_request(node: &str) -> NodeRequest<'_> {
 
 async fn services(fixture: &Fixture, node: &str) -> Vec<u8> {
     let request = node_request(node);
-    fixture.ask("Catalog.NodeServiceList", &request).await
+    fixture.call_ok("Catalog.NodeServiceList", &request).await
 }
 
 async fn checks(fixture: &Fixture, node: &str) -> Vec<u8> {
-    fixture.ask("Health.NodeChecks", &node_request(node)).await
+    fixture
+        .call_ok("Health.NodeChecks", &node_request(node))
+        .await
 }
 
 /// Returns the error of a registration that must fail.
 async fn error(fixture: &Fixture, request: &RegisterRequest<'_>) -> String {
-    let answer = fixture.call("Catalog.Register", &written(request)).await;
-    match answer {
-        Err(Fault::Answer(text)) => text,
+    let response = fixture.call("Catalog.Register", &to_msgpack(request)).await;
+    match response {
+        Err(ServiceError::Method(text)) => text,
         other => panic!("{request:?}: {other:?}"),
     }
 }
 
 /// Asserts that a stored service equals the one that was sent, except for its indexes.
-fn assert_kept(mut kept: NodeService<'_>, sent: &NodeService<'_>) {
-    (kept.create_index, kept.modify_index) = (0, 0);
-    assert_eq!(&kept, sent);
+fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
+    (stored.create_index, stored.modify_index) = (0, 0);
+    assert_eq!(&stored, sent);
 }
 
 /// About once a minute, agents compare the server's copy with what they sent, distinguishing nil
 /// from empty, and register anything that differs again.
 #[tokio::test]
-async fn what_an_agent_has_registered_comes_back_as_it_was_sent() {
+async fn agent_registration_reads_back_unchanged() {
     let fixture = Fixture::new().await;
-    let (mut nodes, mut services_kept, mut checks_kept) = (0, 0, 0);
-    for call in recorded("agent_catalog.json") {
-        if call.method != "Catalog.Register" || call.guarded {
+    let (mut nodes, mut services_stored, mut checks_stored) = (0, 0, 0);
+    for call in recorded_calls("agent_catalog.json") {
+        if call.method != "Catalog.Register" || call.acl_enabled {
             continue;
         }
-        let sent: RegisterRequest<'_> = read(&call.request);
+        let sent: RegisterRequest<'_> = from_msgpack(&call.request);
         if sent.service.as_ref().is_some_and(|it| it.weights.is_none()) {
             // Sent by another client, which omits more fields than agents do.
             continue;
         }
-        fixture.ask("Catalog.Register", &sent).await;
-        let answer = services(&fixture, &sent.node).await;
-        let answer: NodeServiceListReply<'_> = read(&answer);
-        let list = answer.node_services;
+        fixture.call_ok("Catalog.Register", &sent).await;
+        let response = services(&fixture, &sent.node).await;
+        let response: NodeServiceListReply<'_> = from_msgpack(&response);
+        let list = response.node_services;
         let node = list.node.unwrap();
         assert_eq!(node.id, sent.id);
         if !sent.skip_node_update {
@@ -84,31 +86,35 @@ async fn what_an_agent_has_registered_comes_back_as_it_was_sent() {
         }
         if let Some(service) = &sent.service {
             let all = list.services.into_iter().flatten();
-            let kept = all.into_iter().find(|kept| kept.id == service.id);
-            assert_kept(kept.unwrap(), service);
-            services_kept += 1;
+            let stored = all.into_iter().find(|stored| stored.id == service.id);
+            assert_same_service(stored.unwrap(), service);
+            services_stored += 1;
         }
-        let answer = checks(&fixture, &sent.node).await;
-        let answer: HealthChecksReply<'_> = read(&answer);
-        let all: Vec<HealthCheck<'_>> = answer.health_checks.unwrap_or_default();
+        let response = checks(&fixture, &sent.node).await;
+        let response: HealthChecksReply<'_> = from_msgpack(&response);
+        let all: Vec<HealthCheck<'_>> = response.health_checks.unwrap_or_default();
         for check in sent.checks.iter().flatten().chain(&sent.check) {
-            let mut kept = all.iter().find(|kept| kept.id == check.id).unwrap().clone();
-            (kept.create_index, kept.modify_index) = (0, 0);
-            assert_eq!(&kept, check);
-            checks_kept += 1;
+            let mut stored = all
+                .iter()
+                .find(|stored| stored.id == check.id)
+                .unwrap()
+                .clone();
+            (stored.create_index, stored.modify_index) = (0, 0);
+            assert_eq!(&stored, check);
+            checks_stored += 1;
         }
     }
-    assert_eq!((nodes, services_kept, checks_kept), (1, 2, 2));
+    assert_eq!((nodes, services_stored, checks_stored), (1, 2, 2));
 }
 
 /// Encodes a JSON value as msgpack, as agents do.
-fn packed(value: &Value) -> Vec<u8> {
+fn json_to_msgpack(value: &Value) -> Vec<u8> {
     fn put(value: &Value, writer: &mut Writer<'_>) {
         match value {
             Value::Null => writer.nil(),
             Value::Bool(value) => writer.boolean(*value),
             Value::Number(number) => writer.signed(number.as_i64().unwrap()),
-            Value::String(text) => writer.text(text),
+            Value::String(text) => writer.string(text),
             Value::Array(items) => {
                 writer.array(items.len());
                 for item in items {
@@ -118,15 +124,15 @@ fn packed(value: &Value) -> Vec<u8> {
             Value::Object(pairs) => {
                 writer.map(pairs.len());
                 for (key, value) in pairs {
-                    writer.text(key);
+                    writer.string(key);
                     put(value, writer);
                 }
             }
         }
     }
-    let mut octets = Vec::new();
-    put(value, &mut Writer::old(&mut octets));
-    octets
+    let mut bytes = Vec::new();
+    put(value, &mut Writer::old(&mut bytes));
+    bytes
 }
 
 /// A service as Consul 1.16 agents send it: with every field, most of them zero.
@@ -151,7 +157,7 @@ fn newer_service() -> Value {
 }
 
 #[tokio::test]
-async fn what_newer_agents_send_comes_back_whole_and_the_same_again_changes_nothing() {
+async fn newer_agent_fields_round_trip_and_reregistration_is_a_no_op() {
     let proxy = json!({"Mode": "transparent", "Config": {"limit": 0}, "EnvoyExtensions": [],
         "TransparentProxy": {"DialedDirectly": true, "OutboundListenerPort": 0}});
     for (field, value) in [
@@ -170,7 +176,7 @@ async fn what_newer_agents_send_comes_back_whole_and_the_same_again_changes_noth
         let fixture = Fixture::new().await;
         let mut sent = newer_service();
         sent[field] = value;
-        let registration = packed(&json!({
+        let registration = json_to_msgpack(&json!({
             "Datacenter": "dc1", "Node": "n1", "Address": "10.0.0.1", "Service": sent,
             "Check": {
                 "Node": "n1", "CheckID": "up", "Name": "up", "Status": "passing", "Output": "",
@@ -179,21 +185,21 @@ async fn what_newer_agents_send_comes_back_whole_and_the_same_again_changes_noth
                 "Definition": {"UDP": "10.0.0.1:53", "TLSServerName": "web", "HTTP": "http://x/"},
             },
         }));
-        let sent: RegisterRequest<'_> = read(&registration);
+        let sent: RegisterRequest<'_> = from_msgpack(&registration);
         let mut indexes = Vec::new();
         for _ in 0..2 {
-            let answer = fixture.call("Catalog.Register", &registration).await;
-            assert!(answer.is_ok(), "{answer:?}");
-            let answer = services(&fixture, "n1").await;
-            let reply: NodeServiceListReply<'_> = read(&answer);
-            let kept = reply.node_services.services.unwrap().remove(0);
-            assert_kept(kept, sent.service.as_ref().unwrap());
+            let response = fixture.call("Catalog.Register", &registration).await;
+            assert!(response.is_ok(), "{response:?}");
+            let response = services(&fixture, "n1").await;
+            let reply: NodeServiceListReply<'_> = from_msgpack(&response);
+            let stored = reply.node_services.services.unwrap().remove(0);
+            assert_same_service(stored, sent.service.as_ref().unwrap());
             indexes.push(reply.meta.index);
-            let answer = checks(&fixture, "n1").await;
-            let reply: HealthChecksReply<'_> = read(&answer);
-            let mut kept = reply.health_checks.unwrap().remove(0);
-            (kept.create_index, kept.modify_index) = (0, 0);
-            assert_eq!(Some(&kept), sent.check.as_ref(), "{field}");
+            let response = checks(&fixture, "n1").await;
+            let reply: HealthChecksReply<'_> = from_msgpack(&response);
+            let mut stored = reply.health_checks.unwrap().remove(0);
+            (stored.create_index, stored.modify_index) = (0, 0);
+            assert_eq!(Some(&stored), sent.check.as_ref(), "{field}");
             indexes.push(reply.meta.index);
         }
         assert_eq!(indexes[..2], indexes[2..], "{field}");
@@ -201,23 +207,23 @@ async fn what_newer_agents_send_comes_back_whole_and_the_same_again_changes_noth
 }
 
 #[tokio::test]
-async fn a_field_that_is_zero_takes_no_memory() {
+async fn zero_fields_are_not_stored() {
     let fixture = Fixture::new().await;
     let mut service = newer_service();
     (service["Tags"], service["Meta"]) = (json!(["a"]), json!({"k": "v"}));
     let registration = json!({"Datacenter": "dc1", "Node": "n1", "Address": "10.0.0.1",
         "Service": service});
-    let answer = fixture
-        .call("Catalog.Register", &packed(&registration))
+    let response = fixture
+        .call("Catalog.Register", &json_to_msgpack(&registration))
         .await;
-    assert!(answer.is_ok(), "{answer:?}");
+    assert!(response.is_ok(), "{response:?}");
     let state = fixture.methods.api.reader().state();
     let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
-    assert_eq!(entry.instances().next().unwrap().service.rest, None);
+    assert_eq!(entry.instances().next().unwrap().service.passthrough, None);
 }
 
 #[tokio::test]
-async fn a_service_with_nothing_is_nil_on_its_node_and_empty_in_rows_of_services() {
+async fn empty_fields_are_nil_in_node_rows_and_empty_in_service_rows() {
     let fixture = Fixture::new().await;
     let service = NodeService {
         service: "web".into(),
@@ -227,9 +233,9 @@ async fn a_service_with_nothing_is_nil_on_its_node_and_empty_in_rows_of_services
         service: Some(service),
         ..request()
     };
-    fixture.ask("Catalog.Register", &registration).await;
-    let answer = services(&fixture, "n1").await;
-    let answer: NodeServiceListReply<'_> = read(&answer);
+    fixture.call_ok("Catalog.Register", &registration).await;
+    let response = services(&fixture, "n1").await;
+    let response: NodeServiceListReply<'_> = from_msgpack(&response);
     let expected = NodeService {
         id: "web".into(),
         service: "web".into(),
@@ -240,16 +246,16 @@ async fn a_service_with_nothing_is_nil_on_its_node_and_empty_in_rows_of_services
         tagged_addresses: Some(Map(Vec::new())),
         ..NodeService::default()
     };
-    let mut kept = answer.node_services.services.unwrap();
-    assert_kept(kept.remove(0), &expected);
+    let mut stored = response.node_services.services.unwrap();
+    assert_same_service(stored.remove(0), &expected);
     let rows = ServiceRequest {
         datacenter: "dc1".into(),
         service_name: "web".into(),
         ..ServiceRequest::default()
     };
-    let answer = fixture.ask("Catalog.ServiceNodes", &rows).await;
-    let answer: ServiceNodesReply<'_> = read(&answer);
-    let row = answer.service_nodes.unwrap().remove(0);
+    let response = fixture.call_ok("Catalog.ServiceNodes", &rows).await;
+    let response: ServiceNodesReply<'_> = from_msgpack(&response);
+    let row = response.service_nodes.unwrap().remove(0);
     assert_eq!(row.service_tags, Some(Vec::new()));
     assert_eq!(row.service_meta, Some(Map(Vec::new())));
     assert_eq!(row.service_tagged_addresses, None);
@@ -257,58 +263,62 @@ async fn a_service_with_nothing_is_nil_on_its_node_and_empty_in_rows_of_services
 
 /// Consul agents do not say whose node they are writing to.
 #[tokio::test]
-async fn an_agent_that_was_refused_its_name_changes_nothing_of_the_node_that_has_it() {
+async fn agent_with_a_conflicting_name_cannot_change_the_node() {
     let other = Ipv4Addr::new(127, 0, 0, 99);
     let fixture = Fixture::new().await.with_agent("n1").await;
-    let fixture = fixture.with_namesake("n1", other).await;
+    let fixture = fixture.with_conflicting_agent("n1", other).await;
     let web = NodeService {
         service: "web".into(),
         ..NodeService::default()
     };
-    let registration = written(&RegisterRequest {
+    let registration = to_msgpack(&RegisterRequest {
         service: Some(web),
         ..request()
     });
-    let removal = written(&DeregisterRequest {
+    let removal = to_msgpack(&DeregisterRequest {
         datacenter: "dc1".into(),
         node: "n1".into(),
         service_id: "web".into(),
         ..DeregisterRequest::default()
     });
     let own = Ipv4Addr::LOCALHOST;
-    for (ip, method, request, is_taken) in [
+    for (ip, method, request, is_accepted) in [
         (other, "Catalog.Register", &registration, false),
         (own, "Catalog.Register", &registration, true),
         (other, "Catalog.Deregister", &removal, false),
         (own, "Catalog.Deregister", &removal, true),
     ] {
-        let answer = fixture.call_from(ip, method, request).await;
-        assert_eq!(answer.is_ok(), is_taken, "{method} by {ip}: {answer:?}");
+        let response = fixture.call_from(ip, method, request).await;
+        assert_eq!(
+            response.is_ok(),
+            is_accepted,
+            "{method} by {ip}: {response:?}"
+        );
     }
 }
 
-async fn assert_refused(wrong: &[(RegisterRequest<'_>, &str)]) {
+async fn assert_rejected(invalid: &[(RegisterRequest<'_>, &str)]) {
     let fixture = Fixture::new().await;
-    for (wrong, expected) in wrong {
-        let text = error(&fixture, wrong).await;
+    for (invalid, expected) in invalid {
+        let text = error(&fixture, invalid).await;
         assert!(text.starts_with(expected), "{text}");
     }
     let nodes = fixture
         .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")
         .await;
     let nodes = nodes.unwrap();
-    let nodes: Option<Vec<Node<'_>>> = read::<NodesReply<'_>>(&nodes).nodes;
+    let nodes: Option<Vec<Node<'_>>> = from_msgpack::<NodesReply<'_>>(&nodes).nodes;
     assert_eq!(nodes, None);
 }
 
 #[tokio::test]
-async fn a_wrong_node_is_refused_and_changes_nothing() {
+async fn invalid_node_is_rejected_and_changes_nothing() {
     let without = |change: fn(&mut RegisterRequest<'_>)| {
-        let mut wrong = request();
-        change(&mut wrong);
-        wrong
+        let mut invalid = request();
+        change(&mut invalid);
+        invalid
     };
-    assert_refused(&[
+    assert_rejected(&[
         (
             without(|it| it.datacenter = Text::default()),
             "No path to datacenter",
@@ -331,7 +341,7 @@ async fn a_wrong_node_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_wrong_service_is_refused_and_changes_nothing() {
+async fn invalid_service_is_rejected_and_changes_nothing() {
     let service = |service: NodeService<'static>| RegisterRequest {
         service: Some(service),
         ..request()
@@ -349,24 +359,27 @@ async fn a_wrong_service_is_refused_and_changes_nothing() {
         id: "x".into(),
         ..NodeService::default()
     };
-    let far = NodeService {
+    let bad_tagged_port = NodeService {
         tagged_addresses: Some(Map(vec![("lan".into(), tagged)])),
         ..port(80)
     };
-    assert_refused(&[
+    assert_rejected(&[
         (service(nameless), "Must provide service name with ID"),
         (service(port(-1)), "Invalid port -1: it must be between"),
         (
             service(port(65_536)),
             "Invalid port 65536: it must be between",
         ),
-        (service(far), "Invalid port 70000: it must be between"),
+        (
+            service(bad_tagged_port),
+            "Invalid port 70000: it must be between",
+        ),
     ])
     .await;
 }
 
 #[tokio::test]
-async fn a_wrong_check_is_refused_and_changes_nothing() {
+async fn invalid_check_is_rejected_and_changes_nothing() {
     let check = |change: fn(&mut HealthCheck<'_>)| {
         let mut check = HealthCheck {
             name: "z".into(),
@@ -378,7 +391,7 @@ async fn a_wrong_check_is_refused_and_changes_nothing() {
             ..request()
         }
     };
-    assert_refused(&[
+    assert_rejected(&[
         (
             check(|it| it.node = "other".into()),
             "check node \"other\" does not match node \"n1\"",
@@ -392,22 +405,22 @@ async fn a_wrong_check_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_state_of_a_check_that_does_not_exist_is_refused() {
+async fn unknown_check_status_is_rejected() {
     let check = HealthCheck {
         name: "c".into(),
         status: "unwell".into(),
         ..HealthCheck::default()
     };
-    let wrong = RegisterRequest {
+    let invalid = RegisterRequest {
         check: Some(check),
         ..request()
     };
-    let text = error(&Fixture::new().await, &wrong).await;
+    let text = error(&Fixture::new().await, &invalid).await;
     assert!(text.contains("unwell"), "{text}");
 }
 
 #[tokio::test]
-async fn a_check_and_a_list_of_checks_are_both_registered_with_their_types() {
+async fn check_and_checks_are_both_registered_with_their_types() {
     let fixture = Fixture::new().await;
     let check = |name: &'static str, kind: &'static str| HealthCheck {
         name: name.into(),
@@ -419,10 +432,10 @@ async fn a_check_and_a_list_of_checks_are_both_registered_with_their_types() {
         checks: Some(vec![check("two", "maintenance"), check("three", "")]),
         ..request()
     };
-    fixture.ask("Catalog.Register", &both).await;
-    let answer = checks(&fixture, "n1").await;
-    let answer: HealthChecksReply<'_> = read(&answer);
-    let all = answer.health_checks.unwrap();
+    fixture.call_ok("Catalog.Register", &both).await;
+    let response = checks(&fixture, "n1").await;
+    let response: HealthChecksReply<'_> = from_msgpack(&response);
+    let all = response.health_checks.unwrap();
     let shown: Vec<_> = all
         .iter()
         .map(|check| (&*check.id, &*check.check_type, &*check.status, &*check.node))
@@ -436,7 +449,7 @@ async fn a_check_and_a_list_of_checks_are_both_registered_with_their_types() {
 }
 
 #[tokio::test]
-async fn a_service_of_a_mesh_is_registered_as_a_usual_one() {
+async fn mesh_service_is_registered_like_any_other() {
     let fixture = Fixture::new().await;
     let service = NodeService {
         kind: "connect-proxy".into(),
@@ -449,17 +462,17 @@ async fn a_service_of_a_mesh_is_registered_as_a_usual_one() {
         service: Some(service),
         ..request()
     };
-    fixture.ask("Catalog.Register", &registration).await;
-    let answer = services(&fixture, "n1").await;
-    let answer: NodeServiceListReply<'_> = read(&answer);
-    let kept = answer.node_services.services.unwrap().remove(0);
-    assert_eq!((&*kept.kind, kept.port), ("connect-proxy", 21_000));
+    fixture.call_ok("Catalog.Register", &registration).await;
+    let response = services(&fixture, "n1").await;
+    let response: NodeServiceListReply<'_> = from_msgpack(&response);
+    let stored = response.node_services.services.unwrap().remove(0);
+    assert_eq!((&*stored.kind, stored.port), ("connect-proxy", 21_000));
 }
 
 /// With `EnableTagOverride`, an agent copies the tags from the response. Its copy of no tags is an
 /// empty list, so nil would make it re-register forever.
 #[tokio::test]
-async fn tags_that_others_may_change_are_never_nil() {
+async fn overridable_tags_are_never_nil() {
     let fixture = Fixture::new().await;
     for (id, enable_tag_override, tags) in [("a", true, Some(Vec::new())), ("b", false, None)] {
         let mut registration = request();
@@ -469,9 +482,9 @@ async fn tags_that_others_may_change_are_never_nil() {
             enable_tag_override,
             ..NodeService::default()
         });
-        fixture.ask("Catalog.Register", &registration).await;
-        let answer = services(&fixture, "n1").await;
-        let list = read::<NodeServiceListReply<'_>>(&answer).node_services;
+        fixture.call_ok("Catalog.Register", &registration).await;
+        let response = services(&fixture, "n1").await;
+        let list = from_msgpack::<NodeServiceListReply<'_>>(&response).node_services;
         let all = list.services.unwrap();
         let found = all.iter().find(|service| service.id == id).unwrap();
         assert_eq!(found.tags, tags, "{id}");

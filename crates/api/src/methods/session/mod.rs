@@ -10,25 +10,25 @@ use std::time::Duration;
 pub use self::record::{ApplyRequest, RenewReply, ServiceCheck, SessionRecord, SessionRequest};
 pub(super) use self::timers::start;
 use super::kv::KeyRequest;
-use crate::config::SESSION_TTL_MAX;
+use crate::config::MAX_SESSION_TTL;
 use crate::method::{Read, Row, Write};
 use crate::server::{ReadMeta, Server};
 use crate::wire::{Encoded, Map, NodeRequest, Text, encode, nanoseconds};
-use crate::{Api, Grants, Limits, MethodError, Resource, Right};
+use crate::{Api, Limits, MethodError, Permission, Resource, TokenPermissions};
 use herald_store::session::{Operation, Session, SessionId, Sessions};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, RequestContext, duration};
 
 /// A longer lock-delay logs a warning.
-const LOCK_DELAY_USUAL_MAX: Duration = Duration::from_secs(60);
+const LOCK_DELAY_WARN_THRESHOLD: Duration = Duration::from_secs(60);
 /// Timeout for fetching the leader's timers, which are only informational.
-const TIME_LEFT_WAIT: Duration = Duration::from_secs(1);
+const TIME_LEFT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a follower waits for the leader to process a renewal before it retries once.
-const RENEW_WAIT: Duration = Duration::from_secs(2);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Row for SessionRecord<'_> {
-    fn redact(&mut self, grants: &dyn Grants) -> bool {
-        grants.allow(Resource::SESSION.read(&self.node))
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        permissions.allows(Resource::SESSION.read(&self.node))
     }
 }
 
@@ -48,7 +48,7 @@ impl Write for Apply {
     fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
         let operation = match &*request.verb {
             "create" => Some(Operation::Create(Box::new(request.session.validate()?))),
-            "destroy" => request.session.id.parse().ok().map(Operation::End),
+            "destroy" => request.session.id.parse().ok().map(Operation::Invalidate),
             verb => {
                 return Err(MethodError::Invalid(format!(
                     "Invalid Session operation '{verb}'"
@@ -59,16 +59,16 @@ impl Write for Apply {
         Ok(Self { operation, request })
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         self.request.clone()
     }
 
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match &self.operation {
             Some(Operation::Create(new)) => vec![Resource::SESSION.write(new.node.as_str())],
             // The leader may have a session that this server has not seen yet, on any node.
-            Some(Operation::End(id)) => {
-                vec![right_on(*id, state).unwrap_or(Resource::SESSION.write(""))]
+            Some(Operation::Invalidate(id)) => {
+                vec![write_permission(*id, state).unwrap_or(Resource::SESSION.write(""))]
             }
             None => Vec::new(),
         }
@@ -77,7 +77,7 @@ impl Write for Apply {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
         let mut id = String::new();
         if let Some(Operation::Create(session)) = &self.operation {
-            admit(session, &server.reader.state(), server.config.limits)?;
+            check_limits(session, &server.reader.state(), server.config.limits)?;
             id = session.id.to_string();
         }
         if let Some(operation) = self.operation {
@@ -88,24 +88,24 @@ impl Write for Apply {
 }
 
 /// Rejects a session that exceeds this server's limits.
-fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
+fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
     let (node, (ttl, _)) = (&session.node, &session.ttl);
-    if !ttl.is_zero() && !(limits.session_ttl_min..=SESSION_TTL_MAX).contains(ttl) {
-        let [least, most] = [limits.session_ttl_min, SESSION_TTL_MAX].map(duration::format);
+    if !ttl.is_zero() && !(limits.min_session_ttl..=MAX_SESSION_TTL).contains(ttl) {
+        let [min, max] = [limits.min_session_ttl, MAX_SESSION_TTL].map(duration::format);
         let ttl = ttl.as_nanos();
-        let text = format!("Invalid Session TTL '{ttl}', must be between [{least}={most}]");
-        return Err(MethodError::Matched(text));
+        let text = format!("Invalid Session TTL '{ttl}', must be between [{min}={max}]");
+        return Err(MethodError::InvalidCompat(text));
     }
-    let limit = limits.node_sessions_max;
+    let limit = limits.max_sessions_per_node;
     // Check the total first, to avoid listing the node's sessions in the common case.
-    if state.sessions.count() >= limit && state.sessions.of_node(node).len() >= limit {
+    if state.sessions.count() >= limit && state.sessions.ids_for_node(node).len() >= limit {
         return Err(MethodError::TooMany(format!(
             "failed inserting session: node {:?} has {limit} sessions, which is the limit \
              (limits.node_sessions_max)",
             node.as_str()
         )));
     }
-    if session.lock_delay > LOCK_DELAY_USUAL_MAX {
+    if session.lock_delay > LOCK_DELAY_WARN_THRESHOLD {
         let delay = duration::format(session.lock_delay);
         tracing::warn!(%node, "a session has a lock-delay of {delay}: its keys cannot be locked for that long after it is invalidated");
     }
@@ -113,7 +113,7 @@ fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodE
 }
 
 /// Returns the permission to change a session, if this server has the session.
-fn right_on(id: SessionId, state: &State) -> Option<Right<'_>> {
+fn write_permission(id: SessionId, state: &State) -> Option<Permission<'_>> {
     let row = state.sessions.find(id)?;
     Some(Resource::SESSION.write(row.value.node.as_str()))
 }
@@ -131,33 +131,33 @@ impl Write for Renew {
         Ok(Self(request.id()))
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         let id = self.0.map(|id| id.to_string()).unwrap_or_default();
         encode(&SessionRequest::new(&id))
     }
 
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
-        Vec::from_iter(self.0.and_then(|id| right_on(id, state)))
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
+        Vec::from_iter(self.0.and_then(|id| write_permission(id, state)))
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
         let context = RequestContext {
-            deadline: Some(RENEW_WAIT),
+            deadline: Some(RENEW_TIMEOUT),
             ..context.clone()
         };
-        let ask = || server.ask_leader(&context, Self::METHOD, || self.request());
+        let call = || server.call_leader(&context, Self::METHOD, || self.encode_request());
         // The leader may have just died, and renewing twice is harmless.
-        let answer = match ask().await {
-            Err(error @ MethodError::Remote(_)) if !error.is_refusal() => ask().await,
-            answer => answer,
+        let response = match call().await {
+            Err(error @ MethodError::Remote(_)) if !error.is_rejection() => call().await,
+            response => response,
         };
-        if let Some(answer) = answer? {
-            return Ok(Encoded(answer));
+        if let Some(response) = response? {
+            return Ok(Encoded(response));
         }
         let state = server.reader.state();
-        let renew = |timer| timers::with(server, |timers| timers.renew(timer));
+        let renew = |timer| timers::with_timers(server, |timers| timers.renew(timer));
         let row = self.0.and_then(|id| state.sessions.find(id));
-        let row = row.filter(|row| timers::of_session(row).is_none_or(renew));
+        let row = row.filter(|row| timers::session_timer(row).is_none_or(renew));
         let meta = ReadMeta {
             index: state.index_of(&Sessions::scope_of(None).into()),
             known_leader: true,
@@ -187,14 +187,14 @@ impl Write for TimeLeft {
         Ok(Self(request.key.to_string()))
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         encode(&KeyRequest {
             key: self.0.as_str().into(),
             ..KeyRequest::default()
         })
     }
 
-    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
         vec![match self.0.as_str() {
             "" => Resource::SESSION.read(""),
             key => Resource::KEY.read(key),
@@ -203,21 +203,21 @@ impl Write for TimeLeft {
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
         let (state, key) = (server.reader.state(), self.0.as_str());
-        let delay = state.keys.delays.get(key);
+        let delay = state.kv.delays.get(key);
         let sessions = state.sessions.all().take_while(|_| key.is_empty());
         let running: Vec<_> = sessions
-            .filter_map(|row| Some((timers::of_session(row)?, row.value.id.to_string().into())))
-            .chain(delay.map(|row| (timers::of_delay(row), Text::from(key))))
+            .filter_map(|row| Some((timers::session_timer(row)?, row.value.id.to_string().into())))
+            .chain(delay.map(|row| (timers::lock_delay_timer(row), Text::from(key))))
             .collect();
         if !running.is_empty()
-            && let Some(answer) = server
-                .ask_leader(context, Self::METHOD, || self.request())
+            && let Some(response) = server
+                .call_leader(context, Self::METHOD, || self.encode_request())
                 .await?
         {
-            return Ok(Encoded(answer));
+            return Ok(Encoded(response));
         }
-        let left = timers::with(server, |timers| {
-            let left = |(timer, name)| (name, nanoseconds(Some(timers.left(timer))));
+        let left = timers::with_timers(server, |timers| {
+            let left = |(timer, name)| (name, nanoseconds(Some(timers.remaining(timer))));
             running.into_iter().map(left).collect()
         });
         Ok(Encoded(encode(&Map(left))))
@@ -232,9 +232,9 @@ impl Api {
         context: &RequestContext,
         key: &str,
     ) -> HashMap<String, Duration> {
-        let ask = async {
+        let call = async {
             self.other_servers()
-                .is_none_or(|it| !it.asks_consul())
+                .is_none_or(|it| !it.has_consul_servers())
                 .then_some(())?;
             let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
             let Map::<u64>(left) = reply.decode().ok()?;
@@ -244,8 +244,8 @@ impl Api {
             };
             Some(left.into_iter().map(rounded).collect())
         };
-        let answer = tokio::time::timeout(TIME_LEFT_WAIT, ask).await;
-        answer.ok().flatten().unwrap_or_default()
+        let response = tokio::time::timeout(TIME_LEFT_TIMEOUT, call).await;
+        response.ok().flatten().unwrap_or_default()
     }
 }
 
@@ -267,7 +267,7 @@ impl Read for Get {
         Vec::from_iter(self.0.map(|id| Sessions::scope_of(Some(id))))
     }
 
-    fn size(&self, _: &State) -> usize {
+    fn estimated_rows(&self, _: &State) -> usize {
         1
     }
 
@@ -276,7 +276,7 @@ impl Read for Get {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        rows_of(self.0, state)
+        records_for(self.0, state)
     }
 }
 
@@ -298,7 +298,7 @@ impl Read for List {
         vec![Sessions::scope_of(None)]
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         state.sessions.count()
     }
 
@@ -313,9 +313,9 @@ impl Read for List {
 
 /// Lists the sessions of a node, ordered by ID.
 #[derive(Debug)]
-pub struct OfNode(Option<NodeName>);
+pub struct NodeSessions(Option<NodeName>);
 
-impl Read for OfNode {
+impl Read for NodeSessions {
     const METHOD: &'static str = "Session.NodeSessions";
     const FIELD: &'static str = "Sessions";
     type Request<'a> = NodeRequest<'a>;
@@ -326,10 +326,10 @@ impl Read for OfNode {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        self.0.iter().map(Sessions::scope_of_node).collect()
+        self.0.iter().map(Sessions::node_scope).collect()
     }
 
-    fn size(&self, state: &State) -> usize {
+    fn estimated_rows(&self, state: &State) -> usize {
         state.sessions.count()
     }
 
@@ -338,12 +338,15 @@ impl Read for OfNode {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let ids = self.0.iter().flat_map(|node| state.sessions.of_node(node));
-        rows_of(ids, state)
+        let ids = self
+            .0
+            .iter()
+            .flat_map(|node| state.sessions.ids_for_node(node));
+        records_for(ids, state)
     }
 }
 
-fn rows_of(
+fn records_for(
     ids: impl IntoIterator<Item = SessionId>,
     state: &State,
 ) -> impl Iterator<Item = SessionRecord<'_>> {

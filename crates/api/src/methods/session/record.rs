@@ -7,15 +7,15 @@ use itertools::Itertools as _;
 use herald_store::Row;
 use herald_store::session::{Behavior, Session, SessionId};
 use herald_types::CheckId;
-use herald_types::duration::{self, Span};
+use herald_types::duration::{self, SignedDuration};
 
 use crate::MethodError;
-use crate::config::SESSION_TTL_MAX;
-use crate::wire::{QueryMeta, QueryOptions, Text, filled, nanoseconds, record};
+use crate::config::MAX_SESSION_TTL;
+use crate::wire::{QueryMeta, QueryOptions, Text, nanoseconds, non_empty, record};
 
 /// Maximum combined size of a session's name and TTL, so that one node's sessions cannot exhaust
 /// memory. It is generous because `consul lock` puts its whole command into the name.
-const TEXT_OCTETS_MAX: usize = 8_192;
+const MAX_TEXT_BYTES: usize = 8_192;
 
 record! {
     /// A session; `LockDelay` is in nanoseconds.
@@ -101,9 +101,9 @@ impl<'a> SessionRecord<'a> {
             lock_delay: nanoseconds(Some(session.lock_delay)),
             behavior: <&str>::from(session.behavior).into(),
             ttl: (*session.ttl.1).into(),
-            checks: filled(texts(&session.checks).collect()),
-            node_checks: filled(texts(&session.node_checks).collect()),
-            service_checks: filled(service_checks.collect()),
+            checks: non_empty(texts(&session.checks).collect()),
+            node_checks: non_empty(texts(&session.node_checks).collect()),
+            service_checks: non_empty(service_checks.collect()),
             create_index: row.modify_index.0,
             modify_index: row.modify_index.0,
             expires_in: 0,
@@ -122,19 +122,19 @@ impl<'a> SessionRecord<'a> {
                 (text.parse()).map_err(|_| invalid(format!("Invalid Behavior setting '{text}'")))?
             }
         };
-        if self.name.len() + self.ttl.len() > TEXT_OCTETS_MAX {
+        if self.name.len() + self.ttl.len() > MAX_TEXT_BYTES {
             return Err(invalid(format!(
-                "Invalid session: Name and TTL may have at most {TEXT_OCTETS_MAX} octets"
+                "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} octets"
             )));
         }
         // No request can end a lock-delay, so a typo must not block a key for years.
         let lock_delay = u64::try_from(self.lock_delay)
             .ok()
             .map(Duration::from_nanos);
-        let Some(lock_delay) = lock_delay.filter(|delay| *delay <= SESSION_TTL_MAX) else {
-            let most = duration::format(SESSION_TTL_MAX);
+        let Some(lock_delay) = lock_delay.filter(|delay| *delay <= MAX_SESSION_TTL) else {
+            let max = duration::format(MAX_SESSION_TTL);
             return Err(invalid(format!(
-                "Invalid LockDelay: it must be from 0s to {most}"
+                "Invalid LockDelay: it must be from 0s to {max}"
             )));
         };
         let services = self.service_checks.iter().flatten();
@@ -144,26 +144,28 @@ impl<'a> SessionRecord<'a> {
             name: (*self.name).into(),
             lock_delay,
             behavior,
-            ttl: (ttl(&self.ttl)?, (*self.ttl).into()),
-            checks: check_ids(self.checks.iter().flatten())?,
-            node_checks: check_ids(self.node_checks.iter().flatten())?,
-            service_checks: check_ids(services.map(|check| &check.id))?,
+            ttl: (parse_ttl(&self.ttl)?, (*self.ttl).into()),
+            checks: parse_check_ids(self.checks.iter().flatten())?,
+            node_checks: parse_check_ids(self.node_checks.iter().flatten())?,
+            service_checks: parse_check_ids(services.map(|check| &check.id))?,
         })
     }
 }
 
-fn ttl(text: &str) -> Result<Duration, MethodError> {
+fn parse_ttl(text: &str) -> Result<Duration, MethodError> {
     let reason = match duration::parse(text) {
         _ if text.is_empty() => return Ok(Duration::ZERO),
-        Ok(Span::Forward(ttl)) => return Ok(ttl),
-        Ok(Span::Backward(_)) => "it is negative".to_owned(),
+        Ok(SignedDuration::NonNegative(ttl)) => return Ok(ttl),
+        Ok(SignedDuration::Negative(_)) => "it is negative".to_owned(),
         Err(error) => error.to_string(),
     };
     let text = format!("Session TTL '{text}' invalid: {reason}");
     Err(MethodError::Invalid(text))
 }
 
-fn check_ids<'a>(texts: impl Iterator<Item = &'a Text<'a>>) -> Result<Vec<CheckId>, MethodError> {
+fn parse_check_ids<'a>(
+    texts: impl Iterator<Item = &'a Text<'a>>,
+) -> Result<Vec<CheckId>, MethodError> {
     let ids = texts
         .unique()
         .map(|text| text.parse().map_err(MethodError::invalid));

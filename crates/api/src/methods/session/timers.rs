@@ -26,12 +26,12 @@ use crate::{Api, MethodError};
 const TTL_FACTOR: u32 = 2;
 /// Maximum number of sessions or lock-delays expired by one command, which bounds its size in the
 /// log.
-const ENDS_MAX: usize = 256;
+const MAX_EXPIRIES_PER_COMMAND: usize = 256;
 /// After a scan of all timers, the task idles for this multiple of the scan's duration, which
 /// bounds its CPU use.
-const REST_FACTOR: u32 = 20;
+const IDLE_FACTOR: u32 = 20;
 /// Delay before retrying a failed command.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Identifies a timer by the index that started it and by its length.
 pub(super) type Timer = (Index, Duration);
@@ -44,18 +44,18 @@ pub(super) struct Timers {
 }
 
 /// Returns the timer of a session, if it has a TTL.
-pub(super) fn of_session(row: &Row<Session>) -> Option<Timer> {
+pub(super) fn session_timer(row: &Row<Session>) -> Option<Timer> {
     let (ttl, _) = row.value.ttl;
     (!ttl.is_zero()).then_some((row.modify_index, ttl * TTL_FACTOR))
 }
 
 /// Returns the timer of a lock-delay.
-pub(super) fn of_delay(row: &Row<Duration>) -> Timer {
+pub(super) fn lock_delay_timer(row: &Row<Duration>) -> Timer {
     (row.modify_index, row.value)
 }
 
 /// Runs `work` on the timers of the current term. For use on the leader.
-pub(super) fn with<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
+pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
     let timers = server.unreplicated::<Mutex<Timers>>();
     let mut timers: MutexGuard<'_, Timers> = timers.lock().expect("the lock is not poisoned");
     let term = server.raft.status().term;
@@ -69,7 +69,7 @@ pub(super) fn with<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T
 
 impl Timers {
     /// Returns a timer's remaining time, which is its full length if it has not started yet.
-    pub(super) fn left(&self, timer: Timer) -> Duration {
+    pub(super) fn remaining(&self, timer: Timer) -> Duration {
         let deadline = self.deadlines.get(&timer);
         deadline.map_or(timer.1, |it| it.saturating_duration_since(clock::now()))
     }
@@ -77,16 +77,16 @@ impl Timers {
     /// Restarts a timer and returns `true`, unless it has expired: its expiry may already be on its
     /// way into the log.
     pub(super) fn renew(&mut self, timer: Timer) -> bool {
-        let runs = !self.left(timer).is_zero();
-        if runs {
+        let is_running = !self.remaining(timer).is_zero();
+        if is_running {
             self.deadlines.insert(timer, clock::now() + timer.1);
         }
-        runs
+        is_running
     }
 
     /// Syncs the timers with the sessions and lock-delays in `state`. Returns the commands that are
     /// due, and the next deadline.
-    fn follow(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
+    fn scan(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
         // Rebuild the map, which drops the timers of entries that no longer exist.
         let (now, before) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
@@ -95,20 +95,20 @@ impl Timers {
             deadline <= now
         };
         let sessions = state.sessions.all();
-        let sessions = sessions.filter(|row| of_session(row).is_some_and(&mut is_due));
-        let sessions = sessions.map(|row| session::Operation::End(row.value.id).into());
-        let mut ends: Vec<_> = sessions
+        let sessions = sessions.filter(|row| session_timer(row).is_some_and(&mut is_due));
+        let sessions = sessions.map(|row| session::Operation::Invalidate(row.value.id).into());
+        let mut expiries: Vec<_> = sessions
             .collect::<Vec<_>>()
-            .chunks(ENDS_MAX)
+            .chunks(MAX_EXPIRIES_PER_COMMAND)
             .map(<[_]>::to_vec)
             .collect();
-        let delays = state.keys.delays.list("");
-        let delays = delays.filter(|(_, row)| is_due(of_delay(row)));
+        let delays = state.kv.delays.list("");
+        let delays = delays.filter(|(_, row)| is_due(lock_delay_timer(row)));
         let delays = delays.map(|(key, row)| (Arc::from(key), row.modify_index));
-        for chunk in &delays.chunks(ENDS_MAX) {
-            ends.push(vec![Operation::EndLockDelays(chunk.collect())]);
+        for chunk in &delays.chunks(MAX_EXPIRIES_PER_COMMAND) {
+            expiries.push(vec![Operation::ExpireLockDelays(chunk.collect())]);
         }
-        (ends, self.deadlines.values().min().copied())
+        (expiries, self.deadlines.values().min().copied())
     }
 }
 
@@ -119,48 +119,48 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     };
     let help = "Sessions that this server invalidated as the leader because their TTL expired";
     let expired = metrics.register("sessions_expired", help, Counter::default());
-    let mut status = server.raft.status_changed();
+    let mut status = server.raft.subscribe_status();
     tasks.spawn(async move {
         loop {
-            let term = match status.wait_for(|status| status.leads()).await {
+            let term = match status.wait_for(|status| status.is_leader()).await {
                 Ok(status) => status.term,
                 Err(_) => return,
             };
             tokio::select! {
-                () = lead(&server, &expired) => {}
-                _ = status.wait_for(|status| !status.leads() || status.term != term) => {}
+                () = run_expiry_loop(&server, &expired) => {}
+                _ = status.wait_for(|status| !status.is_leader() || status.term != term) => {}
             }
             // No client could renew while this server had no quorum, so all timers start over.
-            with(&server, |timers| timers.deadlines = HashMap::new());
+            with_timers(&server, |timers| timers.deadlines = HashMap::new());
         }
     });
 }
 
-async fn lead(server: &Server, expired: &Counter) {
+async fn run_expiry_loop(server: &Server, expired: &Counter) {
     let mut sessions = server.reader.watch(&Sessions::scope_of(None).into());
-    let mut delays = server.reader.watch(&LockDelays::below("").into());
+    let mut delays = server.reader.watch(&LockDelays::prefix_scope("").into());
     let mut has_failed = false;
     loop {
-        let begin = clock::now();
-        let (ends, next) = with(server, |timers| timers.follow(&server.reader.state()));
-        let rested = begin + (clock::now() - begin) * REST_FACTOR;
-        if !ends.is_empty() {
-            let ended = commit(server, ends, expired).await;
-            if let Err(error) = &ended {
+        let started = clock::now();
+        let (expiries, next) = with_timers(server, |timers| timers.scan(&server.reader.state()));
+        let idle_until = started + (clock::now() - started) * IDLE_FACTOR;
+        if !expiries.is_empty() {
+            let result = commit(server, expiries, expired).await;
+            if let Err(error) = &result {
                 if !has_failed {
                     tracing::warn!("failed to expire sessions or lock-delays, will retry: {error}");
                 }
-                tokio::time::sleep_until(rested.max(clock::now() + RETRY)).await;
+                tokio::time::sleep_until(idle_until.max(clock::now() + RETRY_DELAY)).await;
             }
-            has_failed = ended.is_err();
+            has_failed = result.is_err();
             continue;
         }
         tokio::select! {
             () = sessions.changed() => {}
             () = delays.changed() => {}
-            () = tokio::time::sleep_until(next.unwrap_or(begin)), if next.is_some() => {}
+            () = tokio::time::sleep_until(next.unwrap_or(started)), if next.is_some() => {}
         }
-        tokio::time::sleep_until(rested).await;
+        tokio::time::sleep_until(idle_until).await;
     }
 }
 
@@ -169,15 +169,15 @@ async fn commit(
     commands: Vec<Vec<Operation>>,
     expired: &Counter,
 ) -> Result<(), MethodError> {
-    for ends in commands {
-        let sessions = ends
+    for expiries in commands {
+        let sessions = expiries
             .iter()
             .filter(|end| matches!(end, Operation::Session(_)));
         let count = sessions.count() as u64;
         // A leader that was paused has missed renewals, so its successor must not accept this
         // command.
         server
-            .commit_as_leader(&RequestContext::default(), ends)
+            .commit_as_leader(&RequestContext::default(), expiries)
             .await?;
         expired.inc_by(count);
     }

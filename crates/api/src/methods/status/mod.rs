@@ -8,10 +8,10 @@ use herald_store::catalog::WatchKey;
 use herald_types::{Consistency, Index, NodeId, RequestContext, SERVERS_SERVICE};
 
 use crate::method::Lookup;
-use crate::rpc::{Methods, decode, token};
+use crate::rpc::{RpcService, decode, token};
 use crate::server::Server;
 use crate::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
-use crate::{MethodError, Resource, Right};
+use crate::{MethodError, Permission, Resource};
 
 /// The fixed term that `Status.RaftStats` reports.
 const TERM: u64 = 1;
@@ -22,10 +22,10 @@ pub(crate) struct Ping;
 
 impl Lookup for Ping {
     const METHOD: &'static str = "Status.Ping";
-    const HAS_DATACENTER: bool = false;
+    const ROUTED_BY_DATACENTER: bool = false;
     type Reply = ();
 
-    fn answer(_: &Server) {}
+    fn respond(_: &Server) {}
 }
 
 /// Returns the leader's address, or an empty string.
@@ -36,7 +36,7 @@ impl Lookup for Leader {
     const METHOD: &'static str = "Status.Leader";
     type Reply = String;
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         let address = server.raft.status().leader_address;
         address.map(|it| it.to_string()).unwrap_or_default()
     }
@@ -50,7 +50,7 @@ impl Lookup for Peers {
     const METHOD: &'static str = "Status.Peers";
     type Reply = Vec<String>;
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         let status = server.raft.status();
         let servers = status.servers.iter();
         servers.map(|it| it.peer.address.to_string()).collect()
@@ -72,9 +72,9 @@ record! {
         "ID" id: String,
         "Node" node: String,
         "Address" address: String,
-        "Leader" leads: bool,
+        "Leader" is_leader: bool,
         "ProtocolVersion" protocol_version: String,
-        "Voter" votes: bool,
+        "Voter" is_voter: bool,
     }
 }
 
@@ -86,19 +86,19 @@ impl Lookup for Configuration {
     const METHOD: &'static str = "Operator.RaftGetConfiguration";
     type Reply = RaftServers;
 
-    fn rights() -> Option<Right<'static>> {
+    fn required_permission() -> Option<Permission<'static>> {
         Some(Resource::OPERATOR.read(""))
     }
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         let status = server.raft.status();
         let servers = status.servers.iter().map(|it| RaftServer {
             id: NodeId::from_u128(it.id.0).to_string(),
             node: it.peer.name.clone(),
             address: it.peer.address.to_string(),
-            leads: status.leader == Some(it.id),
+            is_leader: status.leader == Some(it.id),
             protocol_version: "3".to_owned(),
-            votes: it.voter,
+            is_voter: it.voter,
         });
         RaftServers {
             servers: servers.collect(),
@@ -115,7 +115,7 @@ impl Lookup for Voters {
     const METHOD: &'static str = "Status.Voters";
     type Reply = Vec<String>;
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         let status = server.raft.status();
         let voters = status.servers.iter().filter(|it| it.voter);
         voters.map(|it| it.peer.address.to_string()).collect()
@@ -128,10 +128,10 @@ pub(crate) struct Stats;
 
 impl Lookup for Stats {
     const METHOD: &'static str = "Status.RaftStats";
-    const HAS_DATACENTER: bool = false;
+    const ROUTED_BY_DATACENTER: bool = false;
     type Reply = RaftStats;
 
-    fn answer(server: &Server) -> Self::Reply {
+    fn respond(server: &Server) -> Self::Reply {
         RaftStats {
             last_contact: "0".to_owned(),
             last_index: server.reader.applied().0,
@@ -143,29 +143,29 @@ impl Lookup for Stats {
 /// Serves `Status.Heartbeat`: a stale blocking query on the `consul` service that returns no rows.
 /// It also returns when this server knows no leader, so an agent may consider itself up to date
 /// while the call is pending.
-pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> CallResult {
+pub(super) async fn heartbeat(methods: &RpcService, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
     let keys =
         [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
-    let at_once = RequestContext {
+    let non_blocking = RequestContext {
         token: token(call),
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
-    let long_poll = RequestContext {
+    let blocking = RequestContext {
         index: Some(Index(request.index)),
         wait: Some(Duration::from_nanos(request.wait)),
-        ..at_once.clone()
+        ..non_blocking.clone()
     };
-    methods.api.authorize(&at_once, &[])?;
+    methods.api.authorize(&non_blocking, &[])?;
     let server = methods.api.server()?;
-    let mut status = server.raft.status_changed();
+    let mut status = server.raft.subscribe_status();
     tokio::select! {
-        answer = server.long_poll(&long_poll, &keys) => drop(answer.map_err(MethodError::from)?),
+        result = server.blocking_query(&blocking, &keys) => drop(result.map_err(MethodError::from)?),
         _ = status.wait_for(|status| status.leader.is_none()) => {}
     }
     let (_, meta) = server
-        .long_poll(&at_once, &keys)
+        .blocking_query(&non_blocking, &keys)
         .await
         .map_err(MethodError::from)?;
     Ok(encode(&QueryMeta::from(meta)))

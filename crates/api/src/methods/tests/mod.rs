@@ -1,11 +1,11 @@
 //! Tests of all methods, with recorded calls and with arbitrary bytes.
 
-mod later;
+mod blocking;
+mod newer_agents;
+mod permissions;
 mod queries;
 mod random;
 mod recordings;
 mod replay;
-mod rights;
 mod tree;
-mod waits;
 mod wan;

@@ -8,8 +8,8 @@ use herald_base::msgpack::{Reader, Writer};
 use herald_store::catalog::Operation;
 
 use super::tree::Tree;
-use crate::methods::fixture::{Fixture, read, recorded};
-use crate::{Authorizer, Grants, Right, wire};
+use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls};
+use crate::{Authorizer, Permission, TokenPermissions, wire};
 
 pub(super) async fn call(
     fixture: &Fixture,
@@ -21,35 +21,35 @@ pub(super) async fn call(
     wire::json::write(&request, &mut Writer::old(&mut body));
     let answer = fixture.call(method, &body).await;
     answer
-        .map(|octets| value(&octets))
+        .map(|bytes| value(&bytes))
         .map_err(|fault| fault.to_string())
 }
 
-pub(super) fn value(octets: &[u8]) -> Value {
-    wire::json::read(&mut Reader::new(octets)).unwrap()
+pub(super) fn value(bytes: &[u8]) -> Value {
+    wire::json::read(&mut Reader::new(bytes)).unwrap()
 }
 
 /// Replaces every occurrence of one ID with another.
-fn with_id(octets: &[u8], old: &str, new: &str) -> Vec<u8> {
-    let mut octets = octets.to_vec();
-    while let Some(at) = octets.windows(36).position(|it| it == old.as_bytes()) {
-        octets[at..at + 36].copy_from_slice(new.as_bytes());
+fn replace_id(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    while let Some(at) = bytes.windows(36).position(|it| it == old.as_bytes()) {
+        bytes[at..at + 36].copy_from_slice(new.as_bytes());
     }
-    octets
+    bytes
 }
 
 #[tokio::test]
-async fn calls_are_answered_as_recorded() {
+async fn responses_match_the_recordings() {
     // Agents send an empty map for no tagged addresses and get it back; the test client omitted the
     // field.
-    let counts = |key: &str, item: &Tree| {
-        !(key.ends_with("Index") || key == "TaggedAddresses" && item.is_nothing())
+    let is_compared = |key: &str, item: &Tree| {
+        !(key.ends_with("Index") || key == "TaggedAddresses" && item.is_nil_or_empty())
     };
-    let shown = |octets: &[u8]| Tree::of(octets).without(&counts);
+    let normalize = |bytes: &[u8]| Tree::parse(bytes).filtered(&is_compared);
     let mut compared = 0;
     for file in ["agent_preparedquery.json", "check_preparedquery.json"] {
         let (mut fixture, mut ids) = (Fixture::new().await, <(String, String)>::default());
-        for recorded in recorded(file) {
+        for recorded in recorded_calls(file) {
             let (request, response) = (value(&recorded.request), value(&recorded.response));
             // Each create starts a separate recording, made on a different catalog.
             if request["Op"] == "create" {
@@ -70,18 +70,21 @@ async fn calls_are_answered_as_recorded() {
             let answer = fixture
                 .call(
                     &recorded.method,
-                    &with_id(&recorded.request, &ids.0, &ids.1),
+                    &replace_id(&recorded.request, &ids.0, &ids.1),
                 )
                 .await;
             if request["Op"] == "create" {
-                ids = (read(&recorded.response), read(answer.as_ref().unwrap()));
+                ids = (
+                    from_msgpack(&recorded.response),
+                    from_msgpack(answer.as_ref().unwrap()),
+                );
             }
             let expected = match &*recorded.error {
-                "" => Ok(shown(&with_id(&recorded.response, &ids.0, &ids.1))),
+                "" => Ok(normalize(&replace_id(&recorded.response, &ids.0, &ids.1))),
                 error => Err(error.to_owned()),
             };
             let answer = answer
-                .map(|octets| shown(&octets))
+                .map(|bytes| normalize(&bytes))
                 .map_err(|it| it.to_string());
             assert_eq!(answer, expected, "{file} {}", recorded.sequence);
             compared += 1;
@@ -93,18 +96,21 @@ async fn calls_are_answered_as_recorded() {
 /// Treats a token as a list of permissions such as `query:read`, each valid for every name except
 /// the empty one.
 #[derive(Debug)]
-struct Listed(String);
+struct ListAuthorizer(String);
 
-impl Authorizer for Listed {
-    fn grants(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn Grants>> {
+impl Authorizer for ListAuthorizer {
+    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
         Some(Arc::new(Self(token?.to_owned())))
     }
 }
 
-impl Grants for Listed {
-    fn allow(&self, right: Right<'_>) -> bool {
-        let access = if right.writes { "write" } else { "read" };
-        !right.name.is_empty() && self.0.contains(&format!("{}:{access}", right.resource.0))
+impl TokenPermissions for ListAuthorizer {
+    fn allows(&self, permission: Permission<'_>) -> bool {
+        let access = if permission.writes { "write" } else { "read" };
+        !permission.name.is_empty()
+            && self
+                .0
+                .contains(&format!("{}:{access}", permission.resource.0))
     }
 }
 
@@ -125,12 +131,12 @@ async fn with_query(token: &str) -> (Fixture, Value) {
     (fixture, id.unwrap())
 }
 
-async fn guarded(token: &str) -> (Fixture, Value) {
+async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
     let (mut fixture, id) = with_query(token).await;
     fixture.methods.api = fixture
         .methods
         .api
-        .guarded_by(Arc::new(Listed(String::new())));
+        .with_authorizer(Arc::new(ListAuthorizer(String::new())));
     (fixture, id)
 }
 
@@ -144,8 +150,8 @@ async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_query_is_shown_to_its_readers_and_its_token_to_its_writers() {
-    let (fixture, id) = guarded("secret").await;
+async fn query_is_visible_to_readers_and_its_token_to_writers() {
+    let (fixture, id) = with_query_and_acl("secret").await;
     for (method, token_at, unread) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
         (
@@ -180,8 +186,8 @@ async fn a_query_is_shown_to_its_readers_and_its_token_to_its_writers() {
 }
 
 #[tokio::test]
-async fn only_writers_change_a_query() {
-    let (fixture, id) = guarded("").await;
+async fn only_writers_can_change_a_query() {
+    let (fixture, id) = with_query_and_acl("").await;
     for (verb, id, name) in [
         ("create", &Value::Null, "r"),
         ("update", &id, "q"),
@@ -189,8 +195,8 @@ async fn only_writers_change_a_query() {
     ] {
         let query = json!({"ID": id, "Name": name, "Service": {"Service": "web"}});
         let apply = |token| json!({"Op": verb, "Query": query, "Token": token});
-        let refused = call(&fixture, "PreparedQuery.Apply", apply("query:read")).await;
-        assert_eq!(refused, Err("Permission denied".to_owned()), "{verb}");
+        let denied = call(&fixture, "PreparedQuery.Apply", apply("query:read")).await;
+        assert_eq!(denied, Err("Permission denied".to_owned()), "{verb}");
         call(&fixture, "PreparedQuery.Apply", apply("query:write"))
             .await
             .unwrap();
@@ -198,21 +204,21 @@ async fn only_writers_change_a_query() {
 }
 
 #[tokio::test]
-async fn the_token_of_a_query_stands_for_that_of_its_caller() {
-    let (fixture, _) = guarded("").await;
+async fn query_token_replaces_the_callers_token() {
+    let (fixture, _) = with_query_and_acl("").await;
     assert_eq!(nodes(&fixture, "node:read service:read").await, ["a", "b"]);
     assert!(nodes(&fixture, "node:read").await.is_empty());
     assert!(nodes(&fixture, "service:read").await.is_empty());
-    let (fixture, _) = guarded("node:read service:read").await;
+    let (fixture, _) = with_query_and_acl("node:read service:read").await;
     assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
 }
 
 #[tokio::test]
-async fn doubted_nodes_are_selected_only_if_there_are_no_others() {
+async fn unreachable_nodes_are_selected_only_if_there_are_no_others() {
     let (fixture, _) = with_query("").await;
-    let doubt = |node: &str| Operation::Doubt(node.parse().unwrap(), true);
-    fixture.write(doubt("a")).await;
+    let mark_unreachable = |node: &str| Operation::SetUnreachable(node.parse().unwrap(), true);
+    fixture.write(mark_unreachable("a")).await;
     assert_eq!(nodes(&fixture, "").await, ["b"]);
-    fixture.write(doubt("b")).await;
+    fixture.write(mark_unreachable("b")).await;
     assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
 }

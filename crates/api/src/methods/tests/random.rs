@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::methods::METHODS;
-use crate::methods::fixture::{Fixture, recorded};
+use crate::methods::fixture::{Fixture, recorded_calls};
 
 /// The recordings whose requests are corrupted.
 const FILES: [&str; 5] = [
@@ -32,23 +32,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn any_octets_are_answered(method in 0..=METHODS.len(), body in vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(method in 0..=METHODS.len(), body in vec(any::<u8>(), 0..200)) {
         call(METHODS.get(method).map_or("Nope.Nope", |(name, _)| name), &body);
     }
 
     #[test]
-    fn recorded_requests_with_wrong_octets_are_answered(
+    fn corrupted_recorded_requests_never_panic(
         file in 0..FILES.len(),
-        place in any::<prop::sample::Index>(),
-        wrong in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
+        position in any::<prop::sample::Index>(),
+        corruptions in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         length in any::<prop::sample::Index>(),
     ) {
-        let calls = recorded(FILES[file]);
-        let recorded = &calls[place.index(calls.len())];
+        let calls = recorded_calls(FILES[file]);
+        let recorded = &calls[position.index(calls.len())];
         let mut body = recorded.request.clone();
-        for (place, octet) in wrong {
-            let place = place.index(body.len());
-            body[place] = octet;
+        for (position, byte) in corruptions {
+            let position = position.index(body.len());
+            body[position] = byte;
         }
         body.truncate(length.index(2 * body.len()));
         call(&recorded.method, &body);
@@ -56,7 +56,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn many_entries_of_one_octet_are_refused_before_they_take_memory() {
+async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
     // {"Checks": [nil, nil, …]}
     let count: u32 = 1_000_000;
     let mut body = vec![0x81, 0xa6];

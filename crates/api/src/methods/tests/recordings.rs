@@ -3,7 +3,7 @@
 use herald_base::msgpack::Reader;
 
 use super::tree::Tree;
-use crate::methods::fixture::{Recorded, recorded, written};
+use crate::methods::fixture::{RecordedCall, recorded_calls, to_msgpack};
 use crate::wire::{
     CheckServiceNodesReply, DatacenterRequest, Decode, DeregisterRequest, Encode,
     HealthChecksReply, NodeDumpReply, NodeRequest, NodeServiceListReply, NodeServicesReply,
@@ -11,52 +11,52 @@ use crate::wire::{
 };
 
 /// Decodes a value as a record and encodes it again.
-fn again<'a, T: Decode<'a> + Encode>(octets: &'a [u8]) -> Vec<u8> {
-    let mut reader = Reader::new(octets);
-    let record = T::read(&mut reader).unwrap_or_else(|error| panic!("{error}: {octets:02x?}"));
-    assert_eq!(reader.rest(), b"");
-    written(&record)
+fn round_trip<'a, T: Decode<'a> + Encode>(bytes: &'a [u8]) -> Vec<u8> {
+    let mut reader = Reader::new(bytes);
+    let record = T::read(&mut reader).unwrap_or_else(|error| panic!("{error}: {bytes:02x?}"));
+    assert_eq!(reader.remaining(), b"");
+    to_msgpack(&record)
 }
 
 /// Round-trips the request of a call. Returns `None` for methods whose request fields are unused.
-fn request(call: &Recorded) -> Option<Vec<u8>> {
-    let octets = &call.request;
+fn request(call: &RecordedCall) -> Option<Vec<u8>> {
+    let bytes = &call.request;
     Some(match call.method.as_str() {
-        "Catalog.Register" => again::<RegisterRequest<'_>>(octets),
-        "Catalog.Deregister" => again::<DeregisterRequest<'_>>(octets),
+        "Catalog.Register" => round_trip::<RegisterRequest<'_>>(bytes),
+        "Catalog.Deregister" => round_trip::<DeregisterRequest<'_>>(bytes),
         "Catalog.ListNodes" | "Catalog.ListServices" | "Internal.NodeDump" => {
-            again::<DatacenterRequest<'_>>(octets)
+            round_trip::<DatacenterRequest<'_>>(bytes)
         }
         "Catalog.ServiceNodes"
         | "Catalog.GatewayServices"
         | "Health.ServiceNodes"
-        | "Health.ServiceChecks" => again::<ServiceRequest<'_>>(octets),
+        | "Health.ServiceChecks" => round_trip::<ServiceRequest<'_>>(bytes),
         "Catalog.NodeServices"
         | "Catalog.NodeServiceList"
         | "Health.NodeChecks"
         | "Internal.NodeInfo"
-        | "Coordinate.Node" => again::<NodeRequest<'_>>(octets),
-        "Health.ChecksInState" => again::<StateRequest<'_>>(octets),
+        | "Coordinate.Node" => round_trip::<NodeRequest<'_>>(bytes),
+        "Health.ChecksInState" => round_trip::<StateRequest<'_>>(bytes),
         _ => return None,
     })
 }
 
 /// Round-trips the response of a call. Returns `None` for methods that return a plain value.
-fn result(call: &Recorded) -> Option<Vec<u8>> {
-    let octets = &call.response;
+fn result(call: &RecordedCall) -> Option<Vec<u8>> {
+    let bytes = &call.response;
     Some(match call.method.as_str() {
-        "Catalog.ListNodes" => again::<NodesReply<'_>>(octets),
-        "Catalog.ListServices" => again::<ServicesReply<'_>>(octets),
-        "Catalog.ServiceNodes" => again::<ServiceNodesReply<'_>>(octets),
-        "Catalog.NodeServices" => again::<NodeServicesReply<'_>>(octets),
-        "Catalog.NodeServiceList" => again::<NodeServiceListReply<'_>>(octets),
+        "Catalog.ListNodes" => round_trip::<NodesReply<'_>>(bytes),
+        "Catalog.ListServices" => round_trip::<ServicesReply<'_>>(bytes),
+        "Catalog.ServiceNodes" => round_trip::<ServiceNodesReply<'_>>(bytes),
+        "Catalog.NodeServices" => round_trip::<NodeServicesReply<'_>>(bytes),
+        "Catalog.NodeServiceList" => round_trip::<NodeServiceListReply<'_>>(bytes),
         "Health.ServiceNodes" | "Internal.ServiceDump" => {
-            again::<CheckServiceNodesReply<'_>>(octets)
+            round_trip::<CheckServiceNodesReply<'_>>(bytes)
         }
         "Health.NodeChecks" | "Health.ServiceChecks" | "Health.ChecksInState" => {
-            again::<HealthChecksReply<'_>>(octets)
+            round_trip::<HealthChecksReply<'_>>(bytes)
         }
-        "Internal.NodeInfo" | "Internal.NodeDump" => again::<NodeDumpReply<'_>>(octets),
+        "Internal.NodeInfo" | "Internal.NodeDump" => round_trip::<NodeDumpReply<'_>>(bytes),
         _ => return None,
     })
 }
@@ -70,25 +70,25 @@ const FILES: [&str; 6] = [
     "check_internal.json",
 ];
 
-fn calls() -> impl Iterator<Item = Recorded> {
-    FILES.into_iter().flat_map(recorded)
+fn calls() -> impl Iterator<Item = RecordedCall> {
+    FILES.into_iter().flat_map(recorded_calls)
 }
 
 #[test]
-fn requests_of_agents_keep_every_octet() {
+fn agent_requests_round_trip() {
     let mut equal = 0;
     for call in calls().filter(|call| call.canonical) {
-        let Some(written) = request(&call) else {
+        let Some(encoded) = request(&call) else {
             continue;
         };
         // Go writes user-supplied maps in random order.
         assert_eq!(
-            Tree::of(&written),
-            Tree::of(&call.request),
+            Tree::parse(&encoded),
+            Tree::parse(&call.request),
             "{}",
             call.method
         );
-        if written == call.request {
+        if encoded == call.request {
             equal += 1;
         }
     }
@@ -96,19 +96,19 @@ fn requests_of_agents_keep_every_octet() {
 }
 
 #[test]
-fn results_keep_every_octet() {
+fn responses_round_trip() {
     let (mut equal, mut reordered) = (0, 0);
-    for call in calls().filter(|call| call.error.is_empty() && !call.guarded) {
-        let Some(written) = result(&call) else {
+    for call in calls().filter(|call| call.error.is_empty() && !call.acl_enabled) {
+        let Some(encoded) = result(&call) else {
             continue;
         };
         assert_eq!(
-            Tree::of(&written),
-            Tree::of(&call.response),
+            Tree::parse(&encoded),
+            Tree::parse(&call.response),
             "{}",
             call.method
         );
-        if written == call.response {
+        if encoded == call.response {
             equal += 1;
         } else {
             reordered += 1;

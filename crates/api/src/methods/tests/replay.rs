@@ -1,13 +1,13 @@
 //! Replays a test client's recorded calls in order on an empty catalog, and compares the responses.
 
-use herald_rpc::Fault;
+use herald_rpc::ServiceError;
 
 use super::tree::Tree;
-use crate::methods::fixture::{Fixture, Recorded, read, recorded};
+use crate::methods::fixture::{Fixture, RecordedCall, from_msgpack, recorded_calls};
 use crate::wire::QueryMeta;
 
 /// Errors that are compared by prefix only, because the rest is specific to the parser.
-const OWN_WORDS: [&str; 3] = [
+const PREFIX_ONLY_ERRORS: [&str; 3] = [
     "codec.decoder: ",
     "Failed to create boolean expression evaluator: ",
     "Bad node ID: ",
@@ -15,29 +15,29 @@ const OWN_WORDS: [&str; 3] = [
 
 /// Strips what differs between servers from a response: indexes, and the recorded server's other
 /// nodes and services.
-fn shown(octets: &[u8]) -> Tree {
-    let is_foreign = |item: &Tree| {
+fn normalize(bytes: &[u8]) -> Tree {
+    let is_unrelated = |item: &Tree| {
         let node = item
             .get("Node")
             .map(|node| node.get("Node").unwrap_or(node));
         matches!(node.and_then(Tree::text), Some("rsrv" | "rcli"))
     };
-    Tree::of(octets).without(&|key, item| {
+    Tree::parse(bytes).filtered(&|key, item| {
         let index = matches!(key, "CreateIndex" | "ModifyIndex" | "Index");
         // Agents send an empty map for no tagged addresses and get it back; this client omits the
         // field.
-        let no_addresses = key == "TaggedAddresses" && item.is_nothing();
-        !index && !no_addresses && !matches!(key, "web" | "consul") && !is_foreign(item)
+        let no_addresses = key == "TaggedAddresses" && item.is_nil_or_empty();
+        !index && !no_addresses && !matches!(key, "web" | "consul") && !is_unrelated(item)
     })
 }
 
 /// Returns the position of the write that produced the index of a recorded `Health` response, which
 /// was blocking on a separate connection. Returns 0 for any other response.
-fn made(call: &Recorded) -> u64 {
+fn waking_write_position(call: &RecordedCall) -> u64 {
     if !call.method.starts_with("Health.") || !call.error.is_empty() {
         return 0;
     }
-    let index = read::<QueryMeta<'_>>(&call.response).index;
+    let index = from_msgpack::<QueryMeta<'_>>(&call.response).index;
     let writes = [
         (179, 93),
         (180, 94),
@@ -47,38 +47,38 @@ fn made(call: &Recorded) -> u64 {
         (188, 102),
     ];
     let write = writes.iter().find(|(made, _)| *made == index);
-    write.map_or(0, |(_, place)| *place)
+    write.map_or(0, |(_, position)| *position)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_is_answered_as_recorded() {
+async fn replayed_client_gets_the_recorded_responses() {
     let fixture = Fixture::new().await;
     let mut calls = Vec::new();
     for file in ["check_catalog.json", "check_health.json"] {
-        let mut place = 0;
-        for call in recorded(file) {
+        let mut position = 0;
+        for call in recorded_calls(file) {
             // Sequence numbers restart on each connection. Such a call follows the previous one, or
             // the write that produced its index.
-            let own = place.max(call.sequence);
-            place = if call.sequence < place {
-                own.max(made(&call))
+            let own = position.max(call.sequence);
+            position = if call.sequence < position {
+                own.max(waking_write_position(&call))
             } else {
                 own
             };
-            calls.push((place, call));
+            calls.push((position, call));
         }
     }
-    calls.sort_by_key(|(place, _)| *place);
+    calls.sort_by_key(|(position, _)| *position);
     let (mut alike, mut differ) = (0, Vec::new());
-    for (place, call) in calls {
-        let answered = fixture.call(&call.method, &call.request).await;
-        let (error, body) = match answered {
+    for (position, call) in calls {
+        let response = fixture.call(&call.method, &call.request).await;
+        let (error, body) = match response {
             Ok(body) => (String::new(), body),
-            Err(Fault::Answer(text) | Fault::Call(text)) => (text, vec![0x80]),
+            Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => (text, vec![0x80]),
         };
         let begins = |start: &&str| error.starts_with(*start) && call.error.starts_with(*start);
-        let same_error = error == call.error || OWN_WORDS.iter().any(begins);
-        let (mut own, mut recorded) = (shown(&body), shown(&call.response));
+        let same_error = error == call.error || PREFIX_ONLY_ERRORS.iter().any(begins);
+        let (mut own, mut recorded) = (normalize(&body), normalize(&call.response));
         if call.method == "Catalog.ListServices" {
             // The tags of a service are a set, which Go writes in any order.
             (own, recorded) = (own.sorted(), recorded.sorted());
@@ -86,7 +86,7 @@ async fn a_client_is_answered_as_recorded() {
         if same_error && own == recorded {
             alike += 1;
         } else {
-            let about = format!("{place} {}", call.method);
+            let about = format!("{position} {}", call.method);
             differ.push(format!(
                 "{about}: {error:?} {own:?}\nrecorded: {:?} {recorded:?}",
                 call.error

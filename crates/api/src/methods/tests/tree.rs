@@ -13,19 +13,19 @@ pub(super) enum Tree {
 }
 
 impl Tree {
-    pub(super) fn of(octets: &[u8]) -> Self {
-        let mut reader = Reader::new(octets);
+    pub(super) fn parse(bytes: &[u8]) -> Self {
+        let mut reader = Reader::new(bytes);
         let tree = Self::read(&mut reader);
-        assert_eq!(reader.rest(), b"");
+        assert_eq!(reader.remaining(), b"");
         tree
     }
 
     fn read(reader: &mut Reader<'_>) -> Self {
-        match reader.rest()[0] {
+        match reader.remaining()[0] {
             0x80..=0x8f | 0xde | 0xdf => {
                 let pairs = reader.map().unwrap();
                 let pair = |reader: &mut Reader<'_>| {
-                    let key = reader.text().unwrap().to_owned();
+                    let key = reader.string().unwrap().to_owned();
                     (key, Self::read(reader))
                 };
                 Self::Map((0..pairs).map(|_| pair(reader)).collect())
@@ -41,11 +41,11 @@ impl Tree {
     /// Removes the fields for which `is_wanted` returns false. A list that becomes empty turns into
     /// nil, like a result without rows. Lists that were already empty stay, because agents
     /// distinguish them from nil.
-    pub(super) fn without(self, is_wanted: &impl Fn(&str, &Self) -> bool) -> Self {
+    pub(super) fn filtered(self, is_wanted: &impl Fn(&str, &Self) -> bool) -> Self {
         match self {
             Self::List(items) if !items.is_empty() => {
                 let items = items.into_iter().filter(|item| is_wanted("", item));
-                let items: Vec<_> = items.map(|item| item.without(is_wanted)).collect();
+                let items: Vec<_> = items.map(|item| item.filtered(is_wanted)).collect();
                 if items.is_empty() {
                     Self::nil()
                 } else {
@@ -54,7 +54,7 @@ impl Tree {
             }
             Self::Map(pairs) => {
                 let pairs = pairs.into_iter().filter(|(key, item)| is_wanted(key, item));
-                let pairs = pairs.map(|(key, item)| (key, item.without(is_wanted)));
+                let pairs = pairs.map(|(key, item)| (key, item.filtered(is_wanted)));
                 Self::Map(pairs.collect())
             }
             other => other,
@@ -73,7 +73,7 @@ impl Tree {
                 let pairs = pairs.into_iter().map(|(key, item)| (key, item.sorted()));
                 Self::Map(pairs.collect())
             }
-            Self::Other(octets) => Self::Other(octets),
+            Self::Other(bytes) => Self::Other(bytes),
         }
     }
 
@@ -88,17 +88,17 @@ impl Tree {
     /// Returns the value as a string.
     pub(super) fn text(&self) -> Option<&str> {
         match self {
-            Self::Other(octets) => Reader::new(octets)
-                .text()
+            Self::Other(bytes) => Reader::new(bytes)
+                .string()
                 .ok()
                 .map(|_| ())
-                .and_then(|()| std::str::from_utf8(octets.get(1..)?).ok()),
+                .and_then(|()| std::str::from_utf8(bytes.get(1..)?).ok()),
             _ => None,
         }
     }
 
     /// Returns whether the value is nil or an empty map.
-    pub(super) fn is_nothing(&self) -> bool {
+    pub(super) fn is_nil_or_empty(&self) -> bool {
         *self == Self::nil() || *self == Self::Map(BTreeMap::new())
     }
 

@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 
 use herald_base::clock;
 use herald_store::Operation;
-use herald_store::coordinate::Location;
+use herald_store::coordinate::NodeCoordinate;
 use herald_types::Coordinate;
 
 use super::queries::{call, value};
 use super::tree::Tree;
-use crate::methods::fixture::{Fixture, recorded};
+use crate::methods::fixture::{Fixture, recorded_calls};
 
 /// Registers the instances of a recorded response.
 async fn register_rows(fixture: &Fixture, answer: &Value) {
@@ -29,22 +29,25 @@ async fn register_rows(fixture: &Fixture, answer: &Value) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_datacenter_is_answered_as_recorded() {
+async fn wan_calls_match_the_recordings() {
     let (fixture, calls) = (
-        Fixture::of_datacenter("dc2").await,
-        recorded("../wan/asks.json"),
+        Fixture::in_datacenter("dc2").await,
+        recorded_calls("../wan/asks.json"),
     );
     let health = calls
         .iter()
         .find(|it| it.method == "Health.ServiceNodes")
         .unwrap();
     register_rows(&fixture, &value(&health.response)).await;
-    let (node, coordinate) = ("b1".parse().unwrap(), Coordinate::START);
+    let (node, coordinate) = ("b1".parse().unwrap(), Coordinate::ORIGIN);
     fixture
-        .write(Operation::Coordinate(vec![Location { node, coordinate }]))
+        .write(Operation::Coordinate(vec![NodeCoordinate {
+            node,
+            coordinate,
+        }]))
         .await;
     // The recorded server also had the `consul` service, and different indexes.
-    let counts = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
+    let is_compared = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
     let mut alike = 0;
     for recorded in &calls {
         let about = format!("{} {}", recorded.sequence, recorded.method);
@@ -60,14 +63,14 @@ async fn another_datacenter_is_answered_as_recorded() {
             ("Session.Apply", id) => assert_eq!(value(&id.unwrap()).as_str().unwrap().len(), 36),
             ("Status.Leader", leader) => assert_eq!(value(&leader.unwrap()), "127.0.0.81:27300"),
             (_, Err(error)) => assert_eq!(error, recorded.error, "{about}"),
-            (_, Ok(octets)) => {
+            (_, Ok(bytes)) => {
                 assert_eq!(recorded.error, "", "{about}");
                 let [own, expected] =
-                    [&octets, &recorded.response].map(|it| Tree::of(it).without(&counts));
+                    [&bytes, &recorded.response].map(|it| Tree::parse(it).filtered(&is_compared));
                 assert!(
                     own == expected,
                     "{about}: {}\n{}",
-                    value(&octets),
+                    value(&bytes),
                     value(&recorded.response)
                 );
                 alike += 1;
@@ -78,8 +81,11 @@ async fn another_datacenter_is_answered_as_recorded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_secondary_gets_empty_lists_and_its_long_polls_wait() {
-    let (fixture, calls) = (Fixture::new().await, recorded("../wan/secondary.json"));
+async fn secondary_gets_empty_lists_and_its_queries_block() {
+    let (fixture, calls) = (
+        Fixture::new().await,
+        recorded_calls("../wan/secondary.json"),
+    );
     for recorded in &calls {
         let answer = fixture
             .call(&recorded.method, &recorded.request)
@@ -107,10 +113,10 @@ async fn a_secondary_gets_empty_lists_and_its_long_polls_wait() {
         );
     }
     assert_eq!(calls.len(), 8);
-    let began = clock::now();
+    let start = clock::now();
     let poll = json!({"AllowStale": true, "MinQueryIndex": 1});
     call(&fixture, "FederationState.List", poll).await.unwrap();
-    assert!(clock::now() - began >= Duration::from_secs(300));
-    let person = call(&fixture, "ACL.TokenList", json!({})).await;
-    assert_eq!(person.unwrap_err(), "ACL support disabled");
+    assert!(clock::now() - start >= Duration::from_secs(300));
+    let user_call = call(&fixture, "ACL.TokenList", json!({})).await;
+    assert_eq!(user_call.unwrap_err(), "ACL support disabled");
 }

@@ -8,23 +8,23 @@ mod record;
 use self::record::{TxnError, TxnResult};
 pub use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
-use super::register::{rights_to_deregister, rights_to_register};
+use super::register::{deregister_permissions, register_permissions};
+use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::method::Write;
 use crate::server::{ReadMeta, Server};
-use crate::turns::{ROW_OCTETS, Turns};
-use crate::wire::{Encoded, QueryMeta, encode, filled};
-use crate::{MethodError, RemoteError, Resource, Right};
-use herald_raft::APPLIED_HERE;
-use herald_store::txn::{Found, Refusal, Results, Step};
+use crate::wire::{Encoded, QueryMeta, encode, non_empty};
+use crate::{MethodError, Permission, RemoteError, Resource};
+use herald_raft::LOCAL_APPLY_TIMEOUT;
+use herald_store::txn::{Step, StepResult, TxnFailures, TxnResults};
 use herald_store::{self as store, Operation, Reply, State};
 use herald_types::{Consistency, Datacenter, RequestContext};
 
 /// Maximum number of operations in one transaction.
-const OPERATIONS_MAX: usize = 128;
+const MAX_OPERATIONS: usize = 128;
 /// Maximum size of a transaction's results in bytes, as estimated by [`octets_of`].
-const RESULTS_OCTETS_MAX: usize = 48 << 20;
+const MAX_RESULTS_BYTES: usize = 48 << 20;
 /// Estimated size of a result, excluding its key and value.
-const RESULT_OCTETS: usize = 160;
+const RESULT_OVERHEAD_BYTES: usize = 160;
 
 /// A transaction that may write. The reply is a [`TxnReply`].
 pub type Apply = Transaction<true>;
@@ -36,7 +36,7 @@ pub type ReadOnly = Transaction<false>;
 pub struct Transaction<const WRITES: bool> {
     /// The steps, or the invalid operations. Those are reported in the reply rather than as a call
     /// error.
-    steps: Result<Vec<Step>, Refusal>,
+    steps: Result<Vec<Step>, TxnFailures>,
     request: Vec<u8>,
 }
 
@@ -47,44 +47,49 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
 
     fn new(request: TxnRequest<'_>) -> Result<Self, MethodError> {
         let count = request.operations.len();
-        if count > OPERATIONS_MAX {
+        if count > MAX_OPERATIONS {
             return Err(MethodError::TooLarge(format!(
-                "Transaction contains too many operations ({count} > {OPERATIONS_MAX})"
+                "Transaction contains too many operations ({count} > {MAX_OPERATIONS})"
             )));
         }
         let (encoded, mut steps, mut failures) = (encode(&request), Vec::new(), Vec::new());
-        for (place, operation) in request.operations.into_iter().enumerate() {
+        for (position, operation) in request.operations.into_iter().enumerate() {
             match operation.validate() {
-                Ok(step) if WRITES || !step.verb().writes() => steps.push(step),
-                Ok(_) => failures.push((place, "a read-only transaction cannot write".to_owned())),
-                Err(reason) => failures.push((place, reason)),
+                Ok(step) if WRITES || !step.verb().is_write() => steps.push(step),
+                Ok(_) => {
+                    failures.push((position, "a read-only transaction cannot write".to_owned()))
+                }
+                Err(reason) => failures.push((position, reason)),
             }
         }
         Ok(Self {
             steps: failures
                 .is_empty()
                 .then_some(steps)
-                .ok_or(Refusal(failures)),
+                .ok_or(TxnFailures(failures)),
             request: encoded,
         })
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         self.request.clone()
     }
 
-    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         let mut all = Vec::new();
         for step in self.steps.iter().flatten() {
-            let rights = match step {
+            let permissions = match step {
                 Step::Key(operation) => vec![Resource::KEY.write(&operation.key)],
                 Step::Catalog(step) => match &step.registration {
-                    Some(registration) => rights_to_register(registration, state),
-                    None => rights_to_deregister(&step.entry, state),
+                    Some(registration) => register_permissions(registration, state),
+                    None => deregister_permissions(&step.entry, state),
                 },
             };
-            let writes = step.verb().writes();
-            all.extend(rights.into_iter().map(|right| Right { writes, ..right }));
+            let writes = step.verb().is_write();
+            all.extend(permissions.into_iter().map(|permission| Permission {
+                writes,
+                ..permission
+            }));
         }
         all
     }
@@ -94,40 +99,45 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let outcome = match self.steps {
             Err(refusal) => Err(refusal),
             Ok(steps) if WRITES => {
-                if let Some(answer) = server
-                    .ask_leader(context, Self::METHOD, || self.request)
+                if let Some(response) = server
+                    .call_leader(context, Self::METHOD, || self.request)
                     .await?
                 {
                     // As after any write, this server's DNS and stale reads should reflect it.
                     drop(
-                        tokio::time::timeout(APPLIED_HERE, server.refresh(Consistency::Default))
-                            .await,
+                        tokio::time::timeout(
+                            LOCAL_APPLY_TIMEOUT,
+                            server.ensure_consistency(Consistency::Default),
+                        )
+                        .await,
                     );
-                    return Ok(Encoded(answer));
+                    return Ok(Encoded(response));
                 }
                 commit(steps, server, context).await?
             }
             Ok(steps) => {
-                meta = Some(server.refresh(context.consistency).await?);
-                server.reader.state().try_out(steps)
+                meta = Some(server.ensure_consistency(context.consistency).await?);
+                server.reader.state().dry_run(steps)
             }
         };
         let (found, failures) = match outcome {
-            Ok(Results { found: Some(found) }) => (found, Vec::new()),
-            Ok(Results { found: None }) => {
-                return Err(without_results(WRITES, "another server has them"));
+            Ok(TxnResults { found: Some(found) }) => (found, Vec::new()),
+            Ok(TxnResults { found: None }) => {
+                return Err(results_unavailable(WRITES, "another server has them"));
             }
-            Err(Refusal(failures)) => (Vec::new(), failures),
+            Err(TxnFailures(failures)) => (Vec::new(), failures),
         };
-        let (datacenter, octets) = (server.config.datacenter.clone(), octets_of(&found));
-        if octets > RESULTS_OCTETS_MAX {
-            let reason = format!("they have more than {RESULTS_OCTETS_MAX} octets");
-            return Err(without_results(WRITES, &reason));
+        let (datacenter, bytes) = (server.config.datacenter.clone(), estimate_bytes(&found));
+        if bytes > MAX_RESULTS_BYTES {
+            let reason = format!("they have more than {MAX_RESULTS_BYTES} octets");
+            return Err(results_unavailable(WRITES, &reason));
         }
-        let encode = move || reply(&found, failures, meta, &datacenter);
-        let turns = server.unreplicated::<Turns>();
-        let encoded = turns.run_for(octets.div_ceil(ROW_OCTETS), encode).await;
-        encoded.map_err(|error| without_results(WRITES, &error.to_string()))
+        let encode = move || encode_reply(&found, failures, meta, &datacenter);
+        let limiter = server.unreplicated::<EncodeLimiter>();
+        let encoded = limiter
+            .run_sized(bytes.div_ceil(TYPICAL_ROW_BYTES), encode)
+            .await;
+        encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))
     }
 }
 
@@ -135,7 +145,7 @@ async fn commit(
     steps: Vec<Step>,
     server: &Server,
     context: &RequestContext,
-) -> Result<Result<Results, Refusal>, MethodError> {
+) -> Result<Result<TxnResults, TxnFailures>, MethodError> {
     for step in &steps {
         if let Step::Key(operation) = step {
             kv::prepare(operation, server).await?;
@@ -147,15 +157,15 @@ async fn commit(
     {
         Ok((_, mut replies)) => Ok(Ok(match replies.pop() {
             Some(Reply::Transaction(results)) => results,
-            _ => Results { found: None },
+            _ => TxnResults { found: None },
         })),
-        Err(MethodError::Refused(store::Refusal::Transaction(refusal))) => Ok(Err(refusal)),
+        Err(MethodError::Rejected(store::StoreError::Transaction(refusal))) => Ok(Err(refusal)),
         Err(error) => Err(error),
     }
 }
 
 /// Returns the error for a transaction that succeeded, but whose results cannot be returned.
-pub fn without_results(writes: bool, reason: &str) -> MethodError {
+pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
     let done = if writes {
         "was applied"
     } else {
@@ -165,40 +175,40 @@ pub fn without_results(writes: bool, reason: &str) -> MethodError {
     RemoteError::Failed(text).into()
 }
 
-/// Estimates the size of `results`, and stops counting beyond [`RESULTS_OCTETS_MAX`].
-fn octets_of(results: &[Found]) -> usize {
-    let mut octets = 0;
+/// Estimates the size of `results`, and stops counting beyond [`MAX_RESULTS_BYTES`].
+fn estimate_bytes(results: &[StepResult]) -> usize {
+    let mut bytes = 0;
     let mut count = |more: usize| {
-        octets += RESULT_OCTETS + more;
-        octets <= RESULTS_OCTETS_MAX
+        bytes += RESULT_OVERHEAD_BYTES + more;
+        bytes <= MAX_RESULTS_BYTES
     };
     let _fits = results.iter().all(|found| match found {
-        Found::Key(key, row) => count(key.len() + row.value.value.len()),
-        Found::Tree(prefix, entries) => {
+        StepResult::Key(key, row) => count(key.len() + row.value.value.len()),
+        StepResult::Tree(prefix, entries) => {
             (entries.list(prefix)).all(|(key, row)| count(key.len() + row.value.value.len()))
         }
-        Found::Catalog(entry, node) => {
-            count(node.octets_of(entry).try_into().unwrap_or(usize::MAX / 2))
+        StepResult::Catalog(entry, node) => {
+            count(node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2))
         }
     });
-    octets
+    bytes
 }
 
-fn reply(
-    found: &[Found],
+fn encode_reply(
+    found: &[StepResult],
     failures: Vec<(usize, String)>,
     meta: Option<ReadMeta>,
     datacenter: &Datacenter,
 ) -> Encoded {
     let results = found
         .iter()
-        .flat_map(|it| TxnResult::all_of(it, datacenter));
-    let errors = failures.into_iter().map(|(place, reason)| TxnError {
-        place: place as u64,
+        .flat_map(|it| TxnResult::from_step_result(it, datacenter));
+    let errors = failures.into_iter().map(|(position, reason)| TxnError {
+        op_index: position as u64,
         reason,
     });
     let (errors, meta) = (
-        filled(errors.collect()),
+        non_empty(errors.collect()),
         meta.map(QueryMeta::from).unwrap_or_default(),
     );
     Encoded(encode(&TxnReply {

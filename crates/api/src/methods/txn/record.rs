@@ -6,7 +6,7 @@ use std::sync::Arc;
 use herald_base::document::{Fields, Value, from_field};
 use herald_store::catalog::{Deregistration, NodeEntry};
 use herald_store::kv::Verb;
-use herald_store::txn::{CatalogStep, Found, Step};
+use herald_store::txn::{CatalogStep, Step, StepResult};
 use herald_types::{Datacenter, Index};
 
 use crate::methods::kv::KeyRecord;
@@ -88,7 +88,7 @@ record! {
 record! {
     /// A failed operation, identified by its zero-based position.
     TxnError {
-        "OpIndex" place: u64,
+        "OpIndex" op_index: u64,
         "What" reason: String,
     }
 }
@@ -96,12 +96,12 @@ record! {
 from_field! {
     TxnOperation<'_> => |field| match field.node.value {
         // Skipping it would shift the operation indexes in errors.
-        Value::Null => field.refuse("expected an object, got null"),
-        _ => field.object(operation),
+        Value::Null => field.reject("expected an object, got null"),
+        _ => field.object(parse_operation),
     },
 }
 
-fn operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
+fn parse_operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
     TxnOperation {
         key: fields.object("KV", |fields| {
             fields.skip(&["Namespace", "Partition"]);
@@ -145,28 +145,29 @@ impl TxnOperation<'_> {
             self.check.as_ref().map(|it| &it.verb),
         ];
         let mut verbs = verbs.into_iter().flatten();
-        verbs.any(|verb| verb.parse().is_ok_and(Verb::writes))
+        verbs.any(|verb| verb.parse().is_ok_and(Verb::is_write))
     }
 
     /// Converts the operation to a step, or returns why it is invalid.
     pub(super) fn validate(self) -> Result<Step, String> {
         // Reuse the catalog's validation: one request carries the entry to write, the other
         // identifies it.
-        let (mut put, mut name) = (RegisterRequest::default(), DeregisterRequest::default());
+        let (mut register, mut name) = (RegisterRequest::default(), DeregisterRequest::default());
         let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
             (Some(KeyOperation { verb, entry }), None, None, None) => {
                 let verb = verb
                     .parse()
                     .map_err(|_| format!("unknown KV verb {verb:?}"))?;
                 return entry
-                    .operation(verb)
+                    .to_operation(verb)
                     .map(Step::Key)
                     .map_err(|it| it.to_string());
             }
             (None, Some(operation), None, None) => {
                 let NodeOperation { verb, node } = *operation;
-                (put.id, put.node, put.address) = (node.id, node.node, node.address);
-                (put.tagged_addresses, put.node_meta) = (node.tagged_addresses, node.meta);
+                (register.id, register.node, register.address) = (node.id, node.node, node.address);
+                (register.tagged_addresses, register.node_meta) =
+                    (node.tagged_addresses, node.meta);
                 ("Node", verb, node.modify_index)
             }
             (None, None, Some(operation), None) => {
@@ -177,14 +178,16 @@ impl TxnOperation<'_> {
                 } = *operation;
                 name.service_id = id_or_name(&service.id, &service.service, "service")?;
                 let index = service.modify_index;
-                (put.node, put.service, put.skip_node_update) = (node, Some(service), true);
+                (register.node, register.service, register.skip_node_update) =
+                    (node, Some(service), true);
                 ("Service", verb, index)
             }
             (None, None, None, Some(operation)) => {
                 let CheckOperation { verb, check } = *operation;
                 name.check_id = id_or_name(&check.id, &check.name, "check")?;
                 let (index, node) = (check.modify_index, check.node.clone());
-                (put.node, put.check, put.skip_node_update) = (node, Some(check), true);
+                (register.node, register.check, register.skip_node_update) =
+                    (node, Some(check), true);
                 ("Check", verb, index)
             }
             _ => return Err("an operation must have one of KV, Node, Service and Check".to_owned()),
@@ -194,8 +197,8 @@ impl TxnOperation<'_> {
         else {
             return Err(format!("unknown {kind} verb {verb:?}"));
         };
-        name.node.clone_from(&put.node);
-        let registration = known.sets().then(|| put.validate()).transpose();
+        name.node.clone_from(&register.node);
+        let registration = known.sets_value().then(|| register.validate()).transpose();
         Ok(Step::Catalog(Box::new(CatalogStep {
             verb: known,
             entry: name.validate().map_err(|it| it.to_string())?.1,
@@ -215,21 +218,21 @@ fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>
 
 impl<'a> TxnResult<'a> {
     /// Returns the rows of one step's result.
-    pub(super) fn all_of(found: &'a Found, datacenter: &'a Datacenter) -> Vec<Self> {
+    pub(super) fn from_step_result(found: &'a StepResult, datacenter: &'a Datacenter) -> Vec<Self> {
         let key = |row| Self {
             key: Some(KeyRecord::new(row)),
             ..Self::default()
         };
         match found {
-            Found::Key(name, row) => vec![key((&**name, row))],
-            Found::Tree(prefix, entries) => entries.list(prefix).map(key).collect(),
-            Found::Catalog(entry, node) => {
-                Vec::from_iter(Self::of_catalog(entry, node, datacenter))
+            StepResult::Key(name, row) => vec![key((&**name, row))],
+            StepResult::Tree(prefix, entries) => entries.list(prefix).map(key).collect(),
+            StepResult::Catalog(entry, node) => {
+                Vec::from_iter(Self::from_catalog(entry, node, datacenter))
             }
         }
     }
 
-    fn of_catalog(
+    fn from_catalog(
         entry: &Deregistration,
         node: &'a NodeEntry,
         datacenter: &'a Datacenter,

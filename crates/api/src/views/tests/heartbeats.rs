@@ -6,41 +6,41 @@ use super::*;
 async fn count_a_minute(world: &World) -> [usize; 3] {
     let servers = &world.servers;
     let take = || {
-        [&servers.heartbeats, &servers.follows, &world.heard]
+        [&servers.heartbeats, &servers.watches, &world.contacts]
             .map(|count| count.swap(0, Ordering::Relaxed))
     };
     servers.changed.notify_waiters();
-    pass(SECOND * 5).await;
+    advance(SECOND * 5).await;
     take();
-    pass(SECOND * 60).await;
+    advance(SECOND * 60).await;
     take()
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_agent_stays_fresh_without_calls_and_sees_changes_at_once() {
+async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
     let world = World::new(Config::default());
     world.servers.set("consul", Some(8300));
     assert_eq!(count_a_minute(&world).await, [0, 0, 30]);
     world.servers.set("consul", Some(8301));
-    pass(SECOND / 100).await;
+    advance(SECOND / 100).await;
     assert_eq!(world.port("consul"), Some(8301));
-    pass(SECOND * 5).await;
+    advance(SECOND * 5).await;
     world.servers.down.store(true, Ordering::Relaxed);
     let [.., contacts] = count_a_minute(&world).await;
     assert_eq!(contacts, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_come_at_every_beat_with_another_view_or_without_a_leader() {
+async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
     for has_view in [true, false] {
         let world = World::new(Config::default());
         world.servers.set("consul", Some(8300));
         world.servers.set("web", Some(80));
-        pass(SECOND * 5).await;
+        advance(SECOND * 5).await;
         if has_view {
-            world.want("web").await.unwrap();
+            world.fetch("web").await.unwrap();
         } else {
-            world.servers.cut_off.store(true, Ordering::Relaxed);
+            world.servers.partitioned.store(true, Ordering::Relaxed);
         }
         let counts = count_a_minute(&world).await;
         assert!(matches!(counts, [29..=30, 0..=1, _]), "{counts:?}");
@@ -48,24 +48,24 @@ async fn heartbeats_come_at_every_beat_with_another_view_or_without_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_without_heartbeats_are_read_at_every_beat() {
+async fn servers_without_heartbeats_are_read_every_interval() {
     let world = World::new(Config::default());
-    world.servers.foreign.store(true, Ordering::Relaxed);
+    world.servers.is_consul.store(true, Ordering::Relaxed);
     let counts = count_a_minute(&world).await;
     assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_polls_move_to_another_server_with_the_heartbeats() {
+async fn blocking_queries_follow_the_heartbeat_to_another_server() {
     let world = World::new(Config::default());
     world.servers.set("consul", Some(8300));
     world.servers.set("web", Some(80));
-    world.want("web").await.unwrap();
-    pass(SECOND * 5).await;
+    world.fetch("web").await.unwrap();
+    advance(SECOND * 5).await;
     let [_, staying, _] = count_a_minute(&world).await;
     let moves = async {
         for _ in 0..5 {
-            pass(SECOND * 10).await;
+            advance(SECOND * 10).await;
             world.servers.moved.store(true, Ordering::Relaxed);
         }
     };

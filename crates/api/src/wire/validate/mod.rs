@@ -5,7 +5,7 @@ use herald_types::{
     Address, Check, CheckType, Datacenter, NodeId, NodeName, Service, Status, Weights,
 };
 
-use super::model::{RegisterError, parse_filled};
+use super::model::{RegisterError, parse_non_empty};
 use super::record::is_zero;
 use super::{DeregisterRequest, HealthCheck, Node, NodeService, RegisterRequest};
 
@@ -19,7 +19,7 @@ impl RegisterRequest<'_> {
             return Err(RegisterError::NoAddress);
         }
         // Check the ID here, because `into_model` silently drops an invalid one.
-        parse_filled::<NodeId>(&self.id)?;
+        parse_non_empty::<NodeId>(&self.id)?;
         let node = Node {
             id: self.id,
             node: self.node,
@@ -30,14 +30,14 @@ impl RegisterRequest<'_> {
         };
         let node = node.into_model()?;
         let checks = self.checks.into_iter().flatten().chain(self.check);
-        let checks = checks.map(|it| check(it, &node.name));
+        let checks = checks.map(|it| validate_check(it, &node.name));
         let registration = Registration {
             skip_node_update: self.skip_node_update,
-            service: self.service.map(service).transpose()?,
+            service: self.service.map(validate_service).transpose()?,
             checks: checks.collect::<Result<_, _>>()?,
             node,
         };
-        Ok((datacenter(&self.datacenter)?, registration))
+        Ok((parse_datacenter(&self.datacenter)?, registration))
     }
 }
 
@@ -45,17 +45,17 @@ impl DeregisterRequest<'_> {
     /// Validates the request. Returns the datacenter, if one is named, and the deregistration. A
     /// service ID takes precedence over a check ID.
     pub fn validate(self) -> Result<(Option<Datacenter>, Deregistration), RegisterError> {
-        let node = parse_filled(&self.node)?.ok_or(RegisterError::NoNode)?;
+        let node = parse_non_empty(&self.node)?.ok_or(RegisterError::NoNode)?;
         let deregistration = match (&*self.service_id, &*self.check_id) {
             ("", "") => Deregistration::Node(node),
             ("", id) => Deregistration::Check(node, id.parse()?),
             (id, _) => Deregistration::Service(node, id.parse()?),
         };
-        Ok((datacenter(&self.datacenter)?, deregistration))
+        Ok((parse_datacenter(&self.datacenter)?, deregistration))
     }
 }
 
-fn service(row: NodeService<'_>) -> Result<Service, RegisterError> {
+fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     let tagged = row.tagged_addresses.iter().flat_map(|all| &all.0);
     for port in [row.port].into_iter().chain(tagged.map(|(_, at)| at.port)) {
         u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
@@ -73,7 +73,7 @@ fn service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     Ok(row.into_model()?)
 }
 
-fn check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterError> {
+fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterError> {
     if !row.node.is_empty() && !row.node.eq_ignore_ascii_case(node.as_str()) {
         let (check, node) = (row.node.into_owned(), node.to_string());
         return Err(RegisterError::CheckNode { check, node });
@@ -94,8 +94,8 @@ fn check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterErr
     Ok(check)
 }
 
-fn datacenter(name: &str) -> Result<Option<Datacenter>, RegisterError> {
-    parse_filled(name).map_err(|_| RegisterError::NoPathToDatacenter)
+fn parse_datacenter(name: &str) -> Result<Option<Datacenter>, RegisterError> {
+    parse_non_empty(name).map_err(|_| RegisterError::NoPathToDatacenter)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ fn draft() -> RegisterRequest<'static> {
     }
 }
 
-fn checked(draft: RegisterRequest<'_>) -> Registration {
+fn validated(draft: RegisterRequest<'_>) -> Registration {
     draft.validate().unwrap().1
 }
 
@@ -41,7 +41,7 @@ fn named(name: &str) -> NodeService<'static> {
 }
 
 #[test]
-fn an_empty_datacenter_is_the_local_one_and_an_empty_id_is_none() {
+fn empty_datacenter_and_id_are_unset() {
     let empty = RegisterRequest {
         datacenter: "".into(),
         id: "".into(),
@@ -58,33 +58,33 @@ fn an_empty_datacenter_is_the_local_one_and_an_empty_id_is_none() {
 }
 
 #[test]
-fn a_datacenter_that_cannot_exist_is_one_without_a_path() {
-    let wrong = RegisterRequest {
+fn invalid_datacenter_name_is_no_path_to_datacenter() {
+    let invalid = RegisterRequest {
         datacenter: "no such name".into(),
         ..draft()
     };
-    let error = wrong.validate().unwrap_err();
+    let error = invalid.validate().unwrap_err();
     assert_eq!(error, RegisterError::NoPathToDatacenter);
 }
 
 #[test]
-fn a_node_that_is_left_as_it_is_needs_no_address() {
-    let nowhere = RegisterRequest {
+fn skip_node_update_needs_no_address() {
+    let no_address = RegisterRequest {
         address: "".into(),
         ..draft()
     };
-    let error = nowhere.clone().validate().unwrap_err();
+    let error = no_address.clone().validate().unwrap_err();
     assert_eq!(error, RegisterError::NoAddress);
-    let registration = checked(RegisterRequest {
+    let registration = validated(RegisterRequest {
         skip_node_update: true,
-        ..nowhere
+        ..no_address
     });
     assert_eq!(registration.node.address, Address::None);
     assert!(registration.skip_node_update);
 }
 
 #[test]
-fn a_service_without_an_id_has_its_name_as_one() {
+fn service_id_defaults_to_its_name() {
     assert_eq!(service(named("web")).unwrap().id.as_str(), "web");
     let own = NodeService {
         id: "web-1".into(),
@@ -100,7 +100,7 @@ fn a_service_without_an_id_has_its_name_as_one() {
 }
 
 #[test]
-fn weights_that_are_not_set_are_one_and_wrong_ones_are_refused() {
+fn weights_default_to_one_and_invalid_ones_are_rejected() {
     let weigh = |weights: Option<(i64, i64)>| {
         let weights = weights.map(|(passing, warning)| wire::Weights { passing, warning });
         service(NodeService {
@@ -115,14 +115,14 @@ fn weights_that_are_not_set_are_one_and_wrong_ones_are_refused() {
     let (passing, warning) = (10, 0);
     let expected = Weights { passing, warning };
     assert_eq!(weigh(Some((10, 0))).unwrap(), expected);
-    for wrong in [(0, 1), (-1, 1), (1, -1), (65_536, 1), (1, 65_536)] {
-        let error = weigh(Some(wrong)).unwrap_err();
-        assert!(matches!(error, RegisterError::Weights(_)), "{wrong:?}");
+    for invalid in [(0, 1), (-1, 1), (1, -1), (65_536, 1), (1, 65_536)] {
+        let error = weigh(Some(invalid)).unwrap_err();
+        assert!(matches!(error, RegisterError::Weights(_)), "{invalid:?}");
     }
 }
 
 #[test]
-fn an_address_that_is_nowhere_is_refused() {
+fn unspecified_service_address_is_rejected() {
     for address in ["0.0.0.0", "::"] {
         let error = service(NodeService {
             address: address.into(),
@@ -133,14 +133,14 @@ fn an_address_that_is_nowhere_is_refused() {
 }
 
 #[test]
-fn a_check_is_critical_until_it_is_told_otherwise_and_of_no_other_node() {
+fn check_defaults_to_critical_and_must_match_its_node() {
     let draft = HealthCheck {
         name: "c".into(),
         node: "N1".into(),
         ..HealthCheck::default()
     };
-    let made = check(draft.clone()).unwrap();
-    assert_eq!((made.id.as_str(), made.status), ("c", Status::Critical));
+    let result = check(draft.clone()).unwrap();
+    assert_eq!((result.id.as_str(), result.status), ("c", Status::Critical));
     let warning = HealthCheck {
         status: "warning".into(),
         ..draft.clone()
@@ -160,7 +160,7 @@ fn a_check_is_critical_until_it_is_told_otherwise_and_of_no_other_node() {
 }
 
 #[test]
-fn a_type_that_is_told_goes_before_what_the_definition_says() {
+fn explicit_check_type_overrides_the_definition() {
     let http = HealthCheckDefinition {
         http: "http://h/".into(),
         ..HealthCheckDefinition::default()
@@ -169,27 +169,27 @@ fn a_type_that_is_told_goes_before_what_the_definition_says() {
         tcp: "h:1".into(),
         ..HealthCheckDefinition::default()
     };
-    for (told, definition, expected) in [
+    for (explicit, definition, expected) in [
         (None, HealthCheckDefinition::default(), CheckType::Unknown),
         (None, http.clone(), CheckType::Http),
         (None, tcp, CheckType::Tcp),
         (Some(CheckType::Ttl), http, CheckType::Ttl),
     ] {
         let is_defined = definition != HealthCheckDefinition::default();
-        let made = check(HealthCheck {
+        let result = check(HealthCheck {
             name: "c".into(),
-            check_type: told.unwrap_or_default().as_str().into(),
+            check_type: explicit.unwrap_or_default().as_str().into(),
             definition,
             ..HealthCheck::default()
         });
-        let made = made.unwrap();
-        assert_eq!(made.check_type, expected);
-        assert_eq!(made.definition.is_some(), is_defined);
+        let result = result.unwrap();
+        assert_eq!(result.check_type, expected);
+        assert_eq!(result.definition.is_some(), is_defined);
     }
 }
 
 #[test]
-fn a_removal_names_a_service_before_a_check_and_a_node_at_last() {
+fn deregistration_prefers_service_then_check_then_node() {
     let draft = |service: &'static str, check: &'static str| DeregisterRequest {
         node: "n1".into(),
         service_id: service.into(),

@@ -20,8 +20,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use herald_types::Datacenter;
 
 use super::credentials::{self, CredentialsError, Identity};
-use super::error::{TlsError, in_plain_words};
-use super::spellings::{path, setting, verify_incoming};
+use super::error::{TlsError, explain_handshake_error};
+use super::settings::{path, setting, verify_incoming};
 use super::trust::Trust;
 use crate::document::keys;
 
@@ -51,14 +51,14 @@ keys! {
 
 impl TlsConfig {
     /// Returns whether a server with these settings accepts TLS connections.
-    pub fn serves(&self) -> bool {
+    pub fn accepts_tls(&self) -> bool {
         self.cert_file.is_some()
     }
 
     /// Returns whether the server advertises TLS in gossip (`use_tls`), so that agents with a CA
     /// use it automatically. As in Consul, a server without a CA does not advertise it.
-    pub fn tells(&self) -> bool {
-        self.serves() && self.is_authorized()
+    pub fn advertises_tls(&self) -> bool {
+        self.accepts_tls() && self.has_ca()
     }
 
     /// Returns whether connections to servers use TLS and verify the certificate.
@@ -66,12 +66,12 @@ impl TlsConfig {
         self.verify_outgoing || self.verify_server_hostname
     }
 
-    fn is_authorized(&self) -> bool {
+    fn has_ca(&self) -> bool {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
 
     /// Returns the first setting whose requirements are missing, and a description of them.
-    pub fn lacks(&self) -> Option<(&'static str, &'static str)> {
+    pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
         let authorities = "ca_file or ca_path: peers are checked against these authorities";
         match (&self.cert_file, &self.key_file) {
             (Some(_), None) => Some(("cert_file", "key_file: a certificate goes with its key")),
@@ -80,7 +80,7 @@ impl TlsConfig {
                 "verify_incoming",
                 "cert_file and key_file: without them a server takes no TLS in",
             )),
-            _ if self.is_authorized() => None,
+            _ if self.has_ca() => None,
             _ if self.verify_incoming => Some(("verify_incoming", authorities)),
             _ if self.verify_outgoing => Some(("verify_outgoing", authorities)),
             _ if self.verify_server_hostname => Some(("verify_server_hostname", authorities)),
@@ -99,7 +99,7 @@ pub struct Tls {
     connector: TlsConnector,
     server_name: ServerName<'static>,
     /// Whether peers that connect as servers must present a server certificate.
-    checks_servers: bool,
+    verifies_server_peers: bool,
 }
 
 impl Tls {
@@ -109,14 +109,14 @@ impl Tls {
     /// # Errors
     /// [`TlsError`].
     pub fn load(config: &TlsConfig, server_name: &str) -> Result<Self, TlsError> {
-        if let Some((setting, lacking)) = config.lacks() {
-            return Err(TlsError::Lacking { setting, lacking });
+        if let Some((setting, lacking)) = config.missing_requirement() {
+            return Err(TlsError::MissingSetting { setting, lacking });
         }
         let name = server_name.trim_end_matches('.').to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
         let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
-        let authorities = Arc::new(credentials::authorities(file, directory)?);
-        let acceptor = acceptor(config, &authorities)?;
+        let authorities = Arc::new(credentials::load_roots(file, directory)?);
+        let acceptor = build_acceptor(config, &authorities)?;
         let trust = if config.verify_server_hostname {
             Trust::Named(authorities)
         } else if config.verify_outgoing {
@@ -126,9 +126,9 @@ impl Tls {
         };
         Ok(Self {
             acceptor,
-            connector: TlsConnector::from(Arc::new(trust.client(identity(config)?)?)),
+            connector: TlsConnector::from(Arc::new(trust.client_config(load_identity(config)?)?)),
             server_name: name,
-            checks_servers: config.verify_incoming && config.verify_server_hostname,
+            verifies_server_peers: config.verify_incoming && config.verify_server_hostname,
         })
     }
 
@@ -162,7 +162,7 @@ impl Tls {
         acceptor
             .accept(connection)
             .await
-            .map_err(|e| in_plain_words(&e))
+            .map_err(|e| explain_handshake_error(&e))
     }
 
     /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are
@@ -170,12 +170,12 @@ impl Tls {
     ///
     /// # Errors
     /// The peer presented no certificate, or one without the server name.
-    pub fn check_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
-        if !self.checks_servers {
+    pub fn verify_peer_is_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
+        if !self.verifies_server_peers {
             return Ok(());
         }
-        let shown = stream.get_ref().1.peer_certificates();
-        let Some(certificate) = shown.and_then(<[_]>::first) else {
+        let presented = stream.get_ref().1.peer_certificates();
+        let Some(certificate) = presented.and_then(<[_]>::first) else {
             return Err(io::Error::other("it shows no certificate"));
         };
         let parsed = ParsedCertificate::try_from(certificate).map_err(io::Error::other)?;
@@ -197,23 +197,25 @@ impl Tls {
         C: AsyncRead + AsyncWrite + Unpin,
     {
         let connected = self.connector.connect(self.server_name.clone(), connection);
-        connected.await.map_err(|error| in_plain_words(&error))
+        connected
+            .await
+            .map_err(|error| explain_handshake_error(&error))
     }
 }
 
 /// Loads the certificate and key, if configured.
-fn identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError> {
+fn load_identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError> {
     match (&config.cert_file, &config.key_file) {
         (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some),
         _ => Ok(None),
     }
 }
 
-fn acceptor(
+fn build_acceptor(
     config: &TlsConfig,
     roots: &Arc<RootCertStore>,
 ) -> Result<Option<TlsAcceptor>, TlsError> {
-    let Some(identity) = identity(config)? else {
+    let Some(identity) = load_identity(config)? else {
         return Ok(None);
     };
     let provider = Arc::new(ring::default_provider());
@@ -226,7 +228,7 @@ fn acceptor(
     } else {
         builder.with_no_client_auth()
     };
-    let config = identity.present(|chain, key| builder.with_single_cert(chain, key))?;
+    let config = identity.install_with(|chain, key| builder.with_single_cert(chain, key))?;
     Ok(Some(Arc::new(config).into()))
 }
 

@@ -78,7 +78,7 @@ impl Authority {
     }
 
     /// Returns the settings of a client that trusts this CA.
-    fn believer(&self) -> TlsConfig {
+    fn trusting_client(&self) -> TlsConfig {
         TlsConfig {
             ca_file: Some(self.file()),
             verify_outgoing: true,
@@ -91,88 +91,88 @@ fn load(config: &TlsConfig) -> Tls {
     Tls::load(config, NAME).unwrap()
 }
 
-fn refused(config: &TlsConfig) -> String {
+fn load_error(config: &TlsConfig) -> String {
     Tls::load(config, NAME).unwrap_err().to_string()
 }
 
 /// Performs a handshake and sends a byte each way. Returns the server's and the client's result.
-async fn talk(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String>; 2] {
+async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String>; 2] {
     let (server, client) = (load(server), load(client));
     let (near, far) = tokio::io::duplex(65_536);
     let serve = async {
         let mut stream = server.accept(near).await?;
-        let octet = stream.read_u8().await?;
-        stream.write_u8(octet).await?;
+        let byte = stream.read_u8().await?;
+        stream.write_u8(byte).await?;
         stream.flush().await
     };
-    let ask = async {
+    let request = async {
         let mut stream = client.connect(far).await?;
         stream.write_u8(4).await?;
         stream.flush().await?;
         assert_eq!(stream.read_u8().await?, 4);
         Ok(())
     };
-    let (server, client): (io::Result<()>, io::Result<()>) = tokio::join!(serve, ask);
+    let (server, client): (io::Result<()>, io::Result<()>) = tokio::join!(serve, request);
     [server, client].map(|result| result.map_err(|error| error.to_string()))
 }
 
-const GOOD: [Result<(), String>; 2] = [Ok(()), Ok(())];
+const BOTH_OK: [Result<(), String>; 2] = [Ok(()), Ok(())];
 
 #[tokio::test]
-async fn without_verification_anybody_gets_in_and_any_server_is_believed() {
+async fn without_verification_any_peer_is_accepted() {
     let authority = Authority::new("a");
     let server = authority.sign("anything");
-    assert!(server.serves() && !TlsConfig::default().serves());
-    assert_eq!(talk(&server, &TlsConfig::default()).await, GOOD);
+    assert!(server.accepts_tls() && !TlsConfig::default().accepts_tls());
+    assert_eq!(handshake(&server, &TlsConfig::default()).await, BOTH_OK);
 }
 
 #[tokio::test]
-async fn a_server_is_believed_by_its_authority_and_not_by_its_name() {
-    let (own, foreign) = (Authority::new("own"), Authority::new("foreign"));
+async fn verify_outgoing_checks_ca_but_not_name() {
+    let (own, other_ca) = (Authority::new("own"), Authority::new("foreign"));
     let server = own.sign("10.0.0.1");
-    assert_eq!(talk(&server, &own.believer()).await, GOOD);
-    let [_, client] = talk(&server, &foreign.believer()).await;
+    assert_eq!(handshake(&server, &own.trusting_client()).await, BOTH_OK);
+    let [_, client] = handshake(&server, &other_ca.trusting_client()).await;
     let expected = "certificate is signed by an authority that is not trusted here";
     assert_eq!(client.unwrap_err(), expected);
 }
 
 #[tokio::test]
-async fn a_server_must_have_the_name_of_its_kind_where_that_is_asked_for() {
+async fn verify_server_hostname_checks_name() {
     let authority = Authority::new("a");
     let strict = TlsConfig {
         verify_outgoing: false,
         verify_server_hostname: true,
-        ..authority.believer()
+        ..authority.trusting_client()
     };
     assert!(strict.verifies_servers());
-    assert_eq!(talk(&authority.sign(NAME), &strict).await, GOOD);
-    let [_, client] = talk(&authority.sign("server.dc2.consul"), &strict).await;
+    assert_eq!(handshake(&authority.sign(NAME), &strict).await, BOTH_OK);
+    let [_, client] = handshake(&authority.sign("server.dc2.consul"), &strict).await;
     let reason = client.unwrap_err();
     assert!(reason.contains("not valid for name"), "{reason}");
-    let [_, client] = talk(&authority.sign("client.dc1.consul"), &strict).await;
+    let [_, client] = handshake(&authority.sign("client.dc1.consul"), &strict).await;
     assert!(client.is_err());
 }
 
 #[tokio::test]
-async fn a_client_must_show_a_certificate_of_the_authority_where_that_is_asked_for() {
-    let (own, foreign) = (Authority::new("own"), Authority::new("foreign"));
+async fn verify_incoming_requires_client_certificate_from_ca() {
+    let (own, other_ca) = (Authority::new("own"), Authority::new("foreign"));
     let server = TlsConfig {
         ca_file: Some(own.file()),
         verify_incoming: true,
         ..own.sign(NAME)
     };
-    assert_eq!(talk(&server, &own.sign("client")).await, GOOD);
-    let [told, client] = talk(&server, &TlsConfig::default()).await;
-    assert!(told.unwrap_err().contains("no certificates"));
+    assert_eq!(handshake(&server, &own.sign("client")).await, BOTH_OK);
+    let [server_result, client] = handshake(&server, &TlsConfig::default()).await;
+    assert!(server_result.unwrap_err().contains("no certificates"));
     assert!(client.is_err());
-    let [told, client] = talk(&server, &foreign.sign("client")).await;
+    let [server_result, client] = handshake(&server, &other_ca.sign("client")).await;
     let expected = "certificate is signed by an authority that is not trusted here";
-    assert_eq!(told.unwrap_err(), expected);
+    assert_eq!(server_result.unwrap_err(), expected);
     assert!(client.is_err());
 }
 
 #[tokio::test]
-async fn a_client_counts_as_verified_only_where_its_certificate_was_asked_for() {
+async fn client_is_verified_only_with_verify_incoming() {
     let authority = Authority::new("a");
     let open = authority.sign(NAME);
     let strict = TlsConfig {
@@ -191,10 +191,10 @@ async fn a_client_counts_as_verified_only_where_its_certificate_was_asked_for() 
 }
 
 #[tokio::test]
-async fn an_expired_certificate_and_one_that_signs_itself_prove_nothing() {
+async fn expired_and_self_signed_certificates_are_rejected() {
     let authority = Authority::new("a");
     let expired = authority.sign_for("old", [2_000, 2_001]);
-    let [_, client] = talk(&expired, &authority.believer()).await;
+    let [_, client] = handshake(&expired, &authority.trusting_client()).await;
     let reason = client.unwrap_err();
     assert!(reason.contains("certificate expired"), "{reason}");
     // Use the CA's own certificate as the server certificate.
@@ -207,14 +207,14 @@ async fn an_expired_certificate_and_one_that_signs_itself_prove_nothing() {
         ),
         ..TlsConfig::default()
     };
-    let [_, client] = talk(&alone, &authority.believer()).await;
+    let [_, client] = handshake(&alone, &authority.trusting_client()).await;
     let expected = "certificate is self-signed or an authority's own, which proves nothing of who \
                     shows it";
     assert_eq!(client.unwrap_err(), expected);
 }
 
 #[tokio::test]
-async fn a_directory_of_authorities_is_read_whole() {
+async fn all_files_in_ca_path_are_trusted() {
     let (first, second) = (Authority::new("first"), Authority::new("second"));
     let directory = Directory::new();
     directory.write("1.pem", &first.issuer.pem());
@@ -225,19 +225,19 @@ async fn a_directory_of_authorities_is_read_whole() {
         ..TlsConfig::default()
     };
     for authority in [first, second] {
-        assert_eq!(talk(&authority.sign("x"), &client).await, GOOD);
+        assert_eq!(handshake(&authority.sign("x"), &client).await, BOTH_OK);
     }
 }
 
 #[tokio::test]
-async fn without_a_certificate_nobody_is_taken_in() {
+async fn accept_fails_without_certificate() {
     let (near, _far) = tokio::io::duplex(1_024);
     let error = load(&TlsConfig::default()).accept(near).await.unwrap_err();
     assert_eq!(error.to_string(), "no certificate is configured");
 }
 
 #[tokio::test]
-async fn who_does_not_speak_tls_is_no_peer() {
+async fn non_tls_client_is_rejected() {
     let authority = Authority::new("a");
     let (near, mut far) = tokio::io::duplex(1_024);
     far.write_all(&[4, 0, 1, 0, 1, 0, 0]).await.unwrap();
@@ -245,17 +245,17 @@ async fn who_does_not_speak_tls_is_no_peer() {
 }
 
 #[test]
-fn a_key_that_does_not_fit_is_named_with_its_certificate() {
+fn key_mismatch_error_names_both_files() {
     let authority = Authority::new("a");
     let (mut config, other) = (authority.sign("one"), authority.sign("other"));
     config.key_file = other.key_file;
     let path = authority.directory.0.display();
     let expected = format!("key {path}/other.key does not belong to certificate {path}/one.pem");
-    assert_eq!(refused(&config), expected);
+    assert_eq!(load_error(&config), expected);
 }
 
 #[test]
-fn files_that_are_missing_or_hold_something_else_are_named() {
+fn errors_name_missing_or_invalid_files() {
     let authority = Authority::new("a");
     let good = authority.sign("x");
     let path = authority.directory.0.display();
@@ -265,54 +265,54 @@ fn files_that_are_missing_or_hold_something_else_are_named() {
     let nowhere = authority.directory.0.join("nowhere");
     let mut config = good.clone();
     config.cert_file = Some(nowhere.clone());
-    let text = refused(&config);
+    let text = load_error(&config);
     let expected = format!("cannot read certificate {path}/nowhere: ");
     assert!(text.starts_with(&expected), "{text}");
     config.cert_file = Some(empty.clone());
     let expected = format!("no certificate in {path}/empty.pem");
-    assert_eq!(refused(&config), expected);
+    assert_eq!(load_error(&config), expected);
     config.cert_file = Some(broken.clone());
-    let text = refused(&config);
+    let text = load_error(&config);
     let expected = format!("certificate {path}/broken.pem: ");
     assert!(text.starts_with(&expected), "{text}");
     config = good;
     config.key_file = Some(empty);
-    let text = refused(&config);
+    let text = load_error(&config);
     let expected = format!("cannot read key {path}/empty.pem: ");
     assert!(text.starts_with(&expected), "{text}");
-    config = authority.believer();
+    config = authority.trusting_client();
     config.ca_file = Some(broken);
-    let text = refused(&config);
+    let text = load_error(&config);
     let expected = format!("cannot read authorities {path}/broken.pem: ");
     assert!(text.starts_with(&expected), "{text}");
     config.ca_file = None;
     config.ca_path = Some(nowhere);
-    let text = refused(&config);
+    let text = load_error(&config);
     let expected = format!("cannot read directory of authorities {path}/nowhere: ");
     assert!(text.starts_with(&expected), "{text}");
 }
 
 #[test]
-fn settings_that_lack_others_are_refused() {
+fn incomplete_settings_are_rejected() {
     let authority = Authority::new("a");
     let good = authority.sign("x");
     let alone = |change: fn(&mut TlsConfig)| {
         let mut config = TlsConfig::default();
         change(&mut config);
-        refused(&config)
+        load_error(&config)
     };
     let keyless = TlsConfig {
         key_file: None,
         ..good.clone()
     };
     let expected = "cert_file needs key_file: a certificate goes with its key";
-    assert_eq!(refused(&keyless), expected);
+    assert_eq!(load_error(&keyless), expected);
     let bare = TlsConfig {
         cert_file: None,
         ..good.clone()
     };
     let expected = "key_file needs cert_file: a key goes with its certificate";
-    assert_eq!(refused(&bare), expected);
+    assert_eq!(load_error(&bare), expected);
     let expected = "verify_incoming needs cert_file and key_file: without them a server takes no \
                     TLS in";
     assert_eq!(alone(|config| config.verify_incoming = true), expected);
@@ -322,7 +322,7 @@ fn settings_that_lack_others_are_refused() {
     };
     let authorities = "needs ca_file or ca_path: peers are checked against these authorities";
     assert_eq!(
-        refused(&unchecked),
+        load_error(&unchecked),
         format!("verify_incoming {authorities}")
     );
     let text = alone(|config| config.verify_outgoing = true);
@@ -332,7 +332,7 @@ fn settings_that_lack_others_are_refused() {
 }
 
 #[test]
-fn names_of_servers_are_host_names() {
+fn server_name_must_be_a_host_name() {
     let config = TlsConfig::default();
     for name in [
         "server.dc1.consul.",

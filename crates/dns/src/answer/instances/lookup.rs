@@ -9,16 +9,16 @@ use std::ops::Range;
 use herald_store::catalog::index::{Eligible, InstanceView, ServiceView, Subset};
 use herald_types::ServiceName;
 
-use super::doubted;
-use super::select::{Kind, Selection, Spans};
-use super::tags::{self, Choice, Reasons, Tags};
-use crate::answer::subject;
-use crate::answer::tools::{Context, Tools};
+use super::select::{RecordKind, Selection, Spans};
+use super::tags::{self, Exclusions, TagMatch, Tags};
+use super::unreachable;
+use crate::answer::query_name;
+use crate::answer::state::{Context, WorkerState};
 use crate::wire::name::{self, Name};
 
 /// The labels of a service query name, split into service and tags.
 #[derive(Clone, Copy, Debug)]
-struct Form<'n> {
+struct ServiceLabels<'n> {
     service: &'n [u8],
     tags: TagLabels<'n>,
 }
@@ -32,7 +32,7 @@ enum TagLabels<'n> {
     Dotted(&'n [u8]),
 }
 
-impl<'n> Form<'n> {
+impl<'n> ServiceLabels<'n> {
     /// Parses `[<tag>.]<service>`.
     fn plain(name: &'n Name, labels: &Range<usize>) -> Self {
         let service = labels.end.saturating_sub(1);
@@ -72,20 +72,20 @@ impl<'n> Form<'n> {
 
 /// Why a name matches no instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Absence {
+pub(crate) enum NoMatch {
     /// The name does not exist.
     Missing,
     /// The name is an empty non-terminal: longer names below it exist (RFC 8020).
-    Empty,
-    /// The name encodes an address, like the SRV targets under [`ServiceMatch::below`].
+    EmptyNonTerminal,
+    /// The name encodes an address, like the SRV targets under [`ServiceMatch::target_parent`].
     Address(IpAddr),
-    /// Deciding would take a longer scan than [`Context::scan_max`] allows.
-    Costly,
+    /// Deciding would take a longer scan than [`Context::max_scan`] allows.
+    TooExpensive,
 }
 
 /// The instances that a name matches: a whole subset, or its members that have several tags.
 #[derive(Clone, Copy)]
-pub(crate) struct Pool<'v> {
+pub(crate) struct Candidates<'v> {
     subset: &'v Subset,
     eligible: &'v Eligible,
     tags: Option<Tags<'v>>,
@@ -93,14 +93,15 @@ pub(crate) struct Pool<'v> {
     order: Option<&'v [usize]>,
 }
 
-impl<'v> Pool<'v> {
+impl<'v> Candidates<'v> {
     /// Returns the members of `subset` that have all `tags`.
     #[inline]
     fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
-        let eligible = subset.undoubted();
+        let eligible = subset.if_all_reachable();
         Self {
             subset,
-            eligible: eligible.unwrap_or_else(|| doubted::choose_trusted(context, subset, tags)),
+            eligible: eligible
+                .unwrap_or_else(|| unreachable::prefer_reachable(context, subset, tags)),
             tags,
             order: None,
         }
@@ -110,19 +111,19 @@ impl<'v> Pool<'v> {
     pub(crate) fn select<'t>(
         &self,
         context: &Context<'_>,
-        tools: &'t mut Tools,
-        kind: Kind,
+        state: &'t mut WorkerState,
+        kind: RecordKind,
         capacity: usize,
     ) -> Selection<'v, 't> {
-        let spans = Spans::of(self.eligible, kind, context.settings.only_passing);
-        let Tools {
+        let spans = Spans::for_kind(self.eligible, kind, context.settings.only_passing);
+        let WorkerState {
             scratch, random, ..
-        } = tools;
+        } = state;
         if let Some(order) = self.order {
             return Selection::in_order(self.eligible, kind, order, scratch, random);
         }
         if let Some(tags) = self.tags {
-            scratch.list(self.eligible, &spans, |view| tags.are_on(view));
+            scratch.list(self.eligible, &spans, |view| tags.matches(view));
         }
         let is_listed = self.tags.is_some();
         Selection::new(
@@ -138,13 +139,18 @@ impl<'v> Pool<'v> {
 
     /// Returns the only instance, if there is exactly one and it can produce a record of `kind`.
     /// Most services have one instance, so it pays to skip the shuffle.
-    pub(crate) fn only(&self, context: &Context<'_>, kind: Kind) -> Option<&'v InstanceView> {
+    pub(crate) fn single(
+        &self,
+        context: &Context<'_>,
+        kind: RecordKind,
+    ) -> Option<&'v InstanceView> {
         let instances = self.eligible.instances();
         if instances.len() != 1 || self.tags.is_some() {
             return None;
         }
         let instance = instances.get(0)?;
-        let fits = kind.fits(instance) && !(context.settings.only_passing && instance.warning);
+        let fits =
+            kind.is_produced_by(instance) && !(context.settings.only_passing && instance.warning);
         fits.then_some(&**instance)
     }
 
@@ -154,30 +160,35 @@ impl<'v> Pool<'v> {
     }
 
     /// Counts the instances that can produce a record of `kind`.
-    pub(crate) fn count(&self, context: &Context<'_>, tools: &mut Tools, kind: Kind) -> usize {
-        let spans = Spans::of(self.eligible, kind, context.settings.only_passing);
+    pub(crate) fn count(
+        &self,
+        context: &Context<'_>,
+        state: &mut WorkerState,
+        kind: RecordKind,
+    ) -> usize {
+        let spans = Spans::for_kind(self.eligible, kind, context.settings.only_passing);
         match self.tags {
             None => spans.total(),
-            Some(tags) => tools
+            Some(tags) => state
                 .scratch
-                .list(self.eligible, &spans, |view| tags.are_on(view)),
+                .list(self.eligible, &spans, |view| tags.matches(view)),
         }
     }
 
     /// Checks whether an eligible instance has this address. Other addresses are reported as
     /// missing, because a removed tag, such as a commit hash prefix, can look like an address.
-    fn find(&self, ip: IpAddr, scan_max: usize) -> Absence {
-        if self.subset.registered() - self.subset.excluded() > scan_max {
-            return Absence::Costly;
+    fn find_address(&self, ip: IpAddr, max_scan: usize) -> NoMatch {
+        if self.subset.registered() - self.subset.excluded() > max_scan {
+            return NoMatch::TooExpensive;
         }
         let has_address = |view: &InstanceView| match ip {
             IpAddr::V4(ip) => view.v4 == Some(ip),
             IpAddr::V6(ip) => view.v6 == Some(ip),
         };
         if self.subset.has(has_address) {
-            Absence::Address(ip)
+            NoMatch::Address(ip)
         } else {
-            Absence::Missing
+            NoMatch::Missing
         }
     }
 
@@ -185,14 +196,14 @@ impl<'v> Pool<'v> {
     pub(crate) fn count_distinct(
         &self,
         context: &Context<'_>,
-        tools: &mut Tools,
-        kind: Kind,
+        state: &mut WorkerState,
+        kind: RecordKind,
     ) -> usize {
         let shared = match kind {
-            Kind::Target | Kind::Host => 0,
-            Kind::V4 | Kind::V6 | Kind::Any => self.eligible.duplicates(),
+            RecordKind::Target | RecordKind::Host => 0,
+            RecordKind::V4 | RecordKind::V6 | RecordKind::Any => self.eligible.duplicates(),
         };
-        self.count(context, tools, kind).saturating_sub(shared)
+        self.count(context, state, kind).saturating_sub(shared)
     }
 }
 
@@ -200,12 +211,12 @@ impl<'v> Pool<'v> {
 #[derive(Clone, Copy)]
 pub(crate) struct ServiceMatch<'v> {
     pub(crate) view: &'v ServiceView,
-    pub(crate) pool: Pool<'v>,
+    pub(crate) candidates: Candidates<'v>,
     /// TTL of the service, in seconds.
     pub(crate) ttl: u32,
     /// The name, in wire format, that SRV targets must be subdomains of.
-    pub(crate) below: Option<&'v [u8]>,
-    form: Form<'v>,
+    pub(crate) target_parent: Option<&'v [u8]>,
+    form: ServiceLabels<'v>,
 }
 
 impl<'v> ServiceMatch<'v> {
@@ -219,29 +230,31 @@ impl<'v> ServiceMatch<'v> {
         let (order, tags) = (Some(order), TagLabels::One(b""));
         Self {
             view,
-            pool: Pool {
+            candidates: Candidates {
                 order,
-                ..Pool::new(context, &view.all, None)
+                ..Candidates::new(context, &view.all, None)
             },
             ttl,
-            below: None,
-            form: Form { service: b"", tags },
+            target_parent: None,
+            form: ServiceLabels { service: b"", tags },
         }
     }
 
     /// Counts the excluded instances by reason.
-    pub(crate) fn reasons(&self, tools: &Tools) -> Reasons {
-        match self.pool.tags {
-            Some(tags) => Reasons::of_all_tags(&tools.catalog.dns().state(), &self.view.name, tags),
-            None => Reasons::of(self.pool.subset),
+    pub(crate) fn exclusions(&self, state: &WorkerState) -> Exclusions {
+        match self.candidates.tags {
+            Some(tags) => {
+                Exclusions::from_tags(&state.catalog.dns().state(), &self.view.name, tags)
+            }
+            None => Exclusions::from_subset(self.candidates.subset),
         }
     }
 
     /// Returns the tags that the name filters by.
     fn tags(&self) -> Vec<Box<[u8]>> {
         let tags = self.form.tags();
-        match self.pool.tags {
-            _ if std::ptr::eq(self.pool.subset, &raw const self.view.all) => Vec::new(),
+        match self.candidates.tags {
+            _ if std::ptr::eq(self.candidates.subset, &raw const self.view.all) => Vec::new(),
             Some(_) => tags.into_iter().map(Box::from).collect(),
             None => vec![tags.join(&b'.').into()],
         }
@@ -251,34 +264,38 @@ impl<'v> ServiceMatch<'v> {
 /// Looks up the service named by the first `labels` labels of `name`, and passes it to `on_match`.
 pub(crate) fn resolve<R>(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     name: &Name,
     labels: usize,
-    then: impl FnOnce(&mut Tools, ServiceMatch<'_>) -> R,
-) -> Result<R, Absence> {
+    on_match: impl FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R,
+) -> Result<R, NoMatch> {
     if labels == 0 {
-        return Err(Absence::Empty);
+        return Err(NoMatch::EmptyNonTerminal);
     }
-    match spelled(context, tools, name, &(0..labels), then) {
+    match resolve_any_spelling(context, state, name, &(0..labels), on_match) {
         Ok(result) => Ok(result),
-        Err((Absence::Missing, then)) if labels > 1 => prefixed(context, tools, name, labels, then),
+        Err((NoMatch::Missing, on_match)) if labels > 1 => {
+            resolve_prefixed(context, state, name, labels, on_match)
+        }
         Err((absence, _)) => Err(absence),
     }
 }
 
 /// Looks up a service as written or, if that is not registered, with each `-` replaced by `_`.
-fn spelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
+fn resolve_any_spelling<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     name: &Name,
     labels: &Range<usize>,
-    then: F,
-) -> Result<R, (Absence, F)> {
-    match registered(context, tools, name, labels, then) {
-        Err((Absence::Missing, then)) if name.wire(labels.start, labels.end).contains(&b'-') => {
-            respelled(context, tools, name, labels, then)
+    on_match: F,
+) -> Result<R, (NoMatch, F)> {
+    match resolve_exact(context, state, name, labels, on_match) {
+        Err((NoMatch::Missing, on_match))
+            if name.wire(labels.start, labels.end).contains(&b'-') =>
+        {
+            resolve_with_underscores(context, state, name, labels, on_match)
         }
-        done => done,
+        result => result,
     }
 }
 
@@ -286,31 +303,31 @@ fn spelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
 /// gRPC for Java and `java.net.http` reject names with `_`.
 #[cold]
 #[inline(never)]
-fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
+fn resolve_with_underscores<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     name: &Name,
     labels: &Range<usize>,
-    mut then: F,
-) -> Result<R, (Absence, F)> {
+    mut on_match: F,
+) -> Result<R, (NoMatch, F)> {
     let last = labels.end.saturating_sub(1);
     let (service, tags) = (last..labels.end, labels.start..last);
     // A service registered with the hyphens takes precedence.
-    let there = tools.service(name.label(last), context.settings);
-    let is_there = there.is_some_and(|(view, _)| view.is_some());
-    let with_service = (!is_there)
+    let exact = state.service(name.label(last), context.settings);
+    let has_exact_match = exact.is_some_and(|(view, _)| view.is_some());
+    let with_service = (!has_exact_match)
         .then(|| name.with_underscores(service))
         .flatten();
     let with_both = with_service.as_ref();
     let with_both = with_both.and_then(|name| name.with_underscores(tags.clone()));
-    let others = [with_service, name.with_underscores(tags), with_both];
-    for other in others.iter().flatten() {
-        then = match registered(context, tools, other, labels, then) {
-            Err((Absence::Missing, then)) => then,
-            done => return done,
+    let spellings = [with_service, name.with_underscores(tags), with_both];
+    for spelling in spellings.iter().flatten() {
+        on_match = match resolve_exact(context, state, spelling, labels, on_match) {
+            Err((NoMatch::Missing, on_match)) => on_match,
+            result => return result,
         };
     }
-    Err((Absence::Missing, then))
+    Err((NoMatch::Missing, on_match))
 }
 
 /// Looks up names with labels that clients prepend: `_mongodb._tcp.<service>`, and the address
@@ -318,19 +335,19 @@ fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
 /// name they were given.
 #[cold]
 #[inline(never)]
-fn prefixed<R>(
+fn resolve_prefixed<R>(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     name: &Name,
     labels: usize,
-    then: impl FnOnce(&mut Tools, ServiceMatch<'_>) -> R,
-) -> Result<R, Absence> {
+    on_match: impl FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R,
+) -> Result<R, NoMatch> {
     let is_protocol = |label: &[u8]| matches!(label, b"_tcp" | b"_udp");
     let (first, second) = (name.label(0), name.label(1));
     if labels > 2 && first.starts_with(b"_") && is_protocol(second) {
-        let found = spelled(context, tools, name, &(2..labels), |tools, found| {
+        let found = resolve_any_spelling(context, state, name, &(2..labels), |state, found| {
             let mut found = ServiceMatch {
-                below: Some(name.suffix(2)),
+                target_parent: Some(name.suffix(2)),
                 ..found
             };
             // `_udp` acts as a filter only if the service has instances tagged `udp`.
@@ -338,46 +355,46 @@ fn prefixed<R>(
                 && second == b"_udp"
                 && let Some(subset) = found.view.tagged(b"udp")
             {
-                found.pool = Pool::new(context, subset, None);
+                found.candidates = Candidates::new(context, subset, None);
                 found.form.tags = TagLabels::One(b"udp");
             }
-            then(tools, found)
+            on_match(state, found)
         });
         match found {
             Ok(result) => return Ok(result),
-            Err((Absence::Costly, _)) => return Err(Absence::Costly),
+            Err((NoMatch::TooExpensive, _)) => return Err(NoMatch::TooExpensive),
             Err(_) => {}
         }
     }
-    let ip = subject::hexadecimal(first);
+    let ip = query_name::parse_hex_address(first);
     if ip.is_none() && !is_protocol(first) {
-        return Err(Absence::Missing);
+        return Err(NoMatch::Missing);
     }
-    let service = spelled(context, tools, name, &(1..labels), |_, found| match ip {
-        Some(ip) => found.pool.find(ip, context.scan_max),
+    let service = resolve_any_spelling(context, state, name, &(1..labels), |_, found| match ip {
+        Some(ip) => found.candidates.find_address(ip, context.max_scan),
         // RFC 8020: the parent of existing names exists.
-        None => Absence::Empty,
+        None => NoMatch::EmptyNonTerminal,
     });
     Err(match service {
         Ok(absence) => absence,
-        Err((Absence::Costly, _)) => Absence::Costly,
-        Err(_) => Absence::Missing,
+        Err((NoMatch::TooExpensive, _)) => NoMatch::TooExpensive,
+        Err(_) => NoMatch::Missing,
     })
 }
 
 /// Looks up exactly these labels. If nothing matches, `on_match` is handed back for another
 /// attempt.
-fn registered<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
+fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     name: &Name,
     labels: &Range<usize>,
-    then: F,
-) -> Result<R, (Absence, F)> {
-    let rfc2782 = Form::rfc2782(name, labels);
+    on_match: F,
+) -> Result<R, (NoMatch, F)> {
+    let rfc2782 = ServiceLabels::rfc2782(name, labels);
     if let Some(form) = rfc2782
         && let TagLabels::One(tag) = form.tags
-        && let Some((guard, ttl)) = tools.service(form.service, context.settings)
+        && let Some((guard, ttl)) = state.service(form.service, context.settings)
         && let Some(view) = guard.as_deref()
         && let Some(subset) = match tag {
             b"" => Some(&view.all),
@@ -386,77 +403,77 @@ fn registered<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     {
         let found = ServiceMatch {
             view,
-            pool: Pool::new(context, subset, None),
+            candidates: Candidates::new(context, subset, None),
             ttl,
-            below: None,
+            target_parent: None,
             form,
         };
-        return Ok(then(tools, found));
+        return Ok(on_match(state, found));
     }
-    let form = Form::plain(name, labels);
-    let found = tools.service(form.service, context.settings);
+    let form = ServiceLabels::plain(name, labels);
+    let found = state.service(form.service, context.settings);
     let Some((view, ttl)) = found
         .as_ref()
         .and_then(|(guard, ttl)| Some((guard.as_deref()?, *ttl)))
     else {
-        let is_tag = labels.len() == 1 && is_tag_label(tools, form.service);
+        let is_tag = labels.len() == 1 && is_tag_label(state, form.service);
         let absence = if is_tag {
-            Absence::Empty
+            NoMatch::EmptyNonTerminal
         } else {
-            Absence::Missing
+            NoMatch::Missing
         };
-        return Err((absence, then));
+        return Err((absence, on_match));
     };
-    let pool = match choose(
+    let candidates = match match_tags(
         context,
-        tools,
+        state,
         view,
         name.wire(labels.start, labels.end - 1),
     ) {
-        Choice::Missing => return Err((Absence::Missing, then)),
-        Choice::Empty => return Err((Absence::Empty, then)),
-        Choice::Costly => return Err((Absence::Costly, then)),
+        TagMatch::Missing => return Err((NoMatch::Missing, on_match)),
+        TagMatch::EmptyNonTerminal => return Err((NoMatch::EmptyNonTerminal, on_match)),
+        TagMatch::TooExpensive => return Err((NoMatch::TooExpensive, on_match)),
         // `_web._tag` matches only instances of `web`, but may be the parent of names with more
         // tags.
-        _ if rfc2782.is_some() => return Err((Absence::Empty, then)),
-        Choice::Subset(subset) => Pool::new(context, subset, None),
-        Choice::AllTags(subset, tags) => Pool::new(context, subset, Some(tags)),
+        _ if rfc2782.is_some() => return Err((NoMatch::EmptyNonTerminal, on_match)),
+        TagMatch::Subset(subset) => Candidates::new(context, subset, None),
+        TagMatch::AllTags(subset, tags) => Candidates::new(context, subset, Some(tags)),
     };
     let found = ServiceMatch {
         view,
-        pool,
+        candidates,
         ttl,
-        below: None,
+        target_parent: None,
         form,
     };
-    Ok(then(tools, found))
+    Ok(on_match(state, found))
 }
 
 /// Returns whether `label` is the `_tag` parent of a `_service._tag` name (RFC 2782): a tag in use,
 /// or one that means "no tag".
-fn is_tag_label(tools: &Tools, label: &[u8]) -> bool {
+fn is_tag_label(state: &WorkerState, label: &[u8]) -> bool {
     match label.split_first() {
         Some((b'_', b"" | b"tcp")) => true,
-        Some((b'_', tag)) => tools.is_tag(tag),
+        Some((b'_', tag)) => state.is_tag(tag),
         _ => false,
     }
 }
 
-fn choose<'v>(
+fn match_tags<'v>(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     view: &'v ServiceView,
     labels: &'v [u8],
-) -> Choice<'v> {
+) -> TagMatch<'v> {
     if labels.is_empty() {
-        return Choice::Subset(&view.all);
+        return TagMatch::Subset(&view.all);
     }
-    let dns = tools.catalog.dns();
-    match tools.dotted.join(labels) {
-        Some(tag) => tags::choose(view, tag, labels, context.scan_max, |tags| {
-            Reasons::of_all_tags(&dns.state(), &view.name, tags).any()
+    let dns = state.catalog.dns();
+    match state.dotted.join(labels) {
+        Some(tag) => tags::find_tagged(view, tag, labels, context.max_scan, |tags| {
+            Exclusions::from_tags(&dns.state(), &view.name, tags).has_instances()
         }),
-        None => Choice::Missing,
+        None => TagMatch::Missing,
     }
 }
 
@@ -477,23 +494,24 @@ pub(crate) struct NameMeaning {
 /// The reason why the name matches no instances.
 pub(crate) fn describe(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     name: &Name,
     labels: usize,
-) -> Result<NameMeaning, Absence> {
-    resolve(context, tools, name, labels, |_, found| NameMeaning {
+) -> Result<NameMeaning, NoMatch> {
+    resolve(context, state, name, labels, |_, found| NameMeaning {
         service: found.view.name.clone(),
         tags: found.tags(),
-        is_rfc2782: found.below.is_some() || matches!(found.form.tags, TagLabels::One(_)),
+        is_rfc2782: found.target_parent.is_some() || matches!(found.form.tags, TagLabels::One(_)),
     })
 }
 
 /// Splits a name of either form into its service label and a closure that returns its tags.
-pub(crate) fn parts<'n>(
+pub(crate) fn split_service_name<'n>(
     name: &'n Name,
     labels: usize,
 ) -> (&'n [u8], impl FnOnce() -> Vec<&'n [u8]>) {
     let labels = 0..labels;
-    let form = Form::rfc2782(name, &labels).unwrap_or_else(|| Form::plain(name, &labels));
+    let form = ServiceLabels::rfc2782(name, &labels)
+        .unwrap_or_else(|| ServiceLabels::plain(name, &labels));
     (form.service, move || form.tags())
 }

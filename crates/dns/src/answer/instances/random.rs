@@ -20,20 +20,20 @@ impl Random {
     }
 
     /// Returns 64 random bits.
-    pub(crate) fn next(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// Returns a number below `end`, or 0 if `end` is 0. The bias is below `end` / 2^64.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX);
-        let product = u128::from(self.next()) * u128::from(end);
+        let product = u128::from(self.next_u64()) * u128::from(end);
         usize::try_from(product >> 64).unwrap_or(0)
     }
 
     /// Returns a number strictly between 0 and 1.
     pub(crate) fn fraction(&mut self) -> f64 {
-        let bits = u32::try_from(self.next() >> 32).unwrap_or(0);
+        let bits = u32::try_from(self.next_u64() >> 32).unwrap_or(0);
         (f64::from(bits) + 0.5) / 4_294_967_296.0
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_numbers_below_the_end_come_about_equally_often() {
+    fn below_is_roughly_uniform() {
         let mut random = Random::from_seed(1);
         let mut counts = [0; 7];
         for _ in 0..70_000 {

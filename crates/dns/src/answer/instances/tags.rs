@@ -9,21 +9,21 @@ use herald_types::{ServiceName, Status};
 use crate::wire::name::labels;
 
 /// Maximum number of tags in one name. A name with more is not treated as a tag combination.
-const TAGS_MAX: usize = 8;
+const MAX_TAGS: usize = 8;
 
 /// The instances that a name's tags match.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Choice<'v> {
+pub(crate) enum TagMatch<'v> {
     /// A whole subset.
     Subset(&'v Subset),
     /// The members of a subset that have all of several tags.
     AllTags(&'v Subset, Tags<'v>),
     /// No instances, but longer names match some (RFC 8020).
-    Empty,
+    EmptyNonTerminal,
     /// No instances.
     Missing,
     /// Deciding would take a longer scan than is allowed on this thread.
-    Costly,
+    TooExpensive,
 }
 
 /// Several tags, as labels in wire format.
@@ -32,11 +32,11 @@ pub(crate) struct Tags<'n>(&'n [u8]);
 
 impl Tags<'_> {
     /// Returns whether an instance has all of these tags.
-    pub(crate) fn are_on(self, view: &InstanceView) -> bool {
-        self.are_in(&view.tags)
+    pub(crate) fn matches(self, view: &InstanceView) -> bool {
+        self.is_subset_of(&view.tags)
     }
 
-    fn are_in(self, tags: &[impl AsRef<str>]) -> bool {
+    fn is_subset_of(self, tags: &[impl AsRef<str>]) -> bool {
         labels(self.0).all(|label| {
             let is = |tag: &str| tag.as_bytes().eq_ignore_ascii_case(label);
             tags.iter().any(|tag| is(tag.as_ref()))
@@ -50,29 +50,29 @@ impl Tags<'_> {
 /// Matching several tags requires a scan of the rarest tag's instances, or of the whole service.
 /// The scan is not started if it would exceed `max_scan`. If no match is eligible, `is_registered`
 /// decides whether any registered instance has all the tags.
-pub(crate) fn choose<'v>(
+pub(crate) fn find_tagged<'v>(
     view: &'v ServiceView,
     tag: &[u8],
     labels: &'v [u8],
-    scan_max: usize,
+    max_scan: usize,
     is_registered: impl FnOnce(Tags<'_>) -> bool,
-) -> Choice<'v> {
+) -> TagMatch<'v> {
     if let Some(subset) = view.tagged(tag) {
-        return Choice::Subset(subset);
+        return TagMatch::Subset(subset);
     }
-    match all_tags(view, labels) {
-        Some(subset) if scan(view, subset) > scan_max => Choice::Costly,
+    match rarest_subset(view, labels) {
+        Some(subset) if scan_cost(view, subset) > max_scan => TagMatch::TooExpensive,
         Some(subset) if exists(subset, Tags(labels), is_registered) => {
-            Choice::AllTags(subset, Tags(labels))
+            TagMatch::AllTags(subset, Tags(labels))
         }
-        _ if view.is_tag_suffix(tag) => Choice::Empty,
-        _ => Choice::Missing,
+        _ if view.is_tag_suffix(tag) => TagMatch::EmptyNonTerminal,
+        _ => TagMatch::Missing,
     }
 }
 
 /// Returns the subset of the rarest tag, if there are several tags and each is in use.
-fn all_tags<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
-    if !(2..=TAGS_MAX).contains(&labels(wire).count()) {
+fn rarest_subset<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
+    if !(2..=MAX_TAGS).contains(&labels(wire).count()) {
         return None;
     }
     let mut rarest: Option<&Subset> = None;
@@ -86,7 +86,7 @@ fn all_tags<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
 
 /// Returns how many instances must be examined to match several tags. If `rarest` has ineligible
 /// instances, the catalog state must be scanned, and that is not indexed by tag.
-fn scan(view: &ServiceView, rarest: &Subset) -> usize {
+fn scan_cost(view: &ServiceView, rarest: &Subset) -> usize {
     if rarest.excluded() > 0 {
         view.all.registered()
     } else {
@@ -95,13 +95,13 @@ fn scan(view: &ServiceView, rarest: &Subset) -> usize {
 }
 
 fn exists(subset: &Subset, tags: Tags<'_>, is_registered: impl FnOnce(Tags<'_>) -> bool) -> bool {
-    let has_all = subset.has(|view| tags.are_on(view));
+    let has_all = subset.has(|view| tags.matches(view));
     has_all || (subset.excluded() > 0 && is_registered(tags))
 }
 
 /// The number of instances of a service, and how many are excluded for each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reasons {
+pub(crate) struct Exclusions {
     instances: usize,
     critical: usize,
     maintenance: usize,
@@ -109,9 +109,9 @@ pub(crate) struct Reasons {
     unencodable: usize,
 }
 
-impl Reasons {
+impl Exclusions {
     /// Counts the exclusions of a subset that has no eligible instance.
-    pub(crate) fn of(subset: &Subset) -> Self {
+    pub(crate) fn from_subset(subset: &Subset) -> Self {
         Self {
             instances: subset.registered(),
             critical: subset.critical,
@@ -123,11 +123,11 @@ impl Reasons {
     }
 
     /// Counts the exclusions among the instances that have all `tags`. Scans the whole service.
-    pub(crate) fn of_all_tags(state: &Catalog, service: &ServiceName, tags: Tags<'_>) -> Self {
+    pub(crate) fn from_tags(state: &Catalog, service: &ServiceName, tags: Tags<'_>) -> Self {
         let mut reasons = Self::default();
         let instances = state.service(service).into_iter();
         for instance in instances.flat_map(|entry| entry.instances()) {
-            if !tags.are_in(&instance.service.tags) {
+            if !tags.is_subset_of(&instance.service.tags) {
                 continue;
             }
             let node = state.node(&instance.node).into_iter();
@@ -150,12 +150,12 @@ impl Reasons {
     }
 
     /// Returns whether any instance is registered.
-    pub(crate) fn any(self) -> bool {
+    pub(crate) fn has_instances(self) -> bool {
         self.instances > 0
     }
 }
 
-impl fmt::Display for Reasons {
+impl fmt::Display for Exclusions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let noun = if self.instances == 1 {
             "instance"
@@ -183,21 +183,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_read_like_a_sentence() {
-        let reasons = Reasons {
+    fn exclusions_display_as_a_sentence() {
+        let reasons = Exclusions {
             instances: 2,
             critical: 1,
             maintenance: 1,
-            ..Reasons::default()
+            ..Exclusions::default()
         };
         assert_eq!(
             reasons.to_string(),
             "2 instances: 1 critical, 1 in maintenance"
         );
-        let reasons = Reasons {
+        let reasons = Exclusions {
             instances: 1,
             warning: 1,
-            ..Reasons::default()
+            ..Exclusions::default()
         };
         assert_eq!(reasons.to_string(), "1 instance: 1 warning");
     }

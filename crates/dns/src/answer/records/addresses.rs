@@ -6,19 +6,19 @@ use std::net::IpAddr;
 use herald_store::catalog::index::{InstanceView, NodeView};
 
 use crate::answer::instances::lookup::ServiceMatch;
-use crate::answer::instances::select::Kind;
-use crate::answer::partial::{self, Cut, Limit};
-use crate::answer::tools::{Context, Tools};
-use crate::wire::compress::{NameParts, Place};
+use crate::answer::instances::select::RecordKind;
+use crate::answer::partial::{self, AnswerLimit, Omission};
+use crate::answer::state::{Context, WorkerState};
+use crate::wire::compress::{NameParts, NameSpan};
 use crate::wire::encode::rtype;
-use crate::wire::message::{Message, Section, Unwritten};
+use crate::wire::message::{Message, Section, WriteError};
 
 /// Minimum size of an address record with a compressed owner name.
-const ADDRESS_OCTETS_MIN: usize = 16;
+const MIN_ADDRESS_RECORD_BYTES: usize = 16;
 
 /// The section, owner name and TTL of the records to write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Spot<'a> {
+pub(crate) struct RecordTarget<'a> {
     pub(crate) section: Section,
     pub(crate) owner: NameParts<'a>,
     pub(crate) ttl: u32,
@@ -26,102 +26,102 @@ pub(crate) struct Spot<'a> {
 
 /// The outcome of writing addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum AddressOutcome {
     /// The addresses, if any, were written. `truncated` is set if some did not fit.
     Done { truncated: bool },
     /// A CNAME was written instead. Holds the position of its target.
-    Alias(Place),
+    Alias(NameSpan),
 }
 
 /// Writes the address records of the queried type or, if all instances have host names, a single
 /// CNAME. RFC 2181 §10.1 forbids a CNAME alongside other records.
-pub(crate) fn put_service(
+pub(crate) fn write_service_addresses(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     message: &mut Message<'_>,
-    spot: Spot<'_>,
+    destination: RecordTarget<'_>,
     found: &ServiceMatch<'_>,
-) -> Step {
-    let pool = found.pool;
+) -> AddressOutcome {
+    let pool = found.candidates;
     let kind = match context.qtype {
-        rtype::A => Some(Kind::V4),
-        rtype::AAAA => Some(Kind::V6),
-        rtype::ANY => Some(Kind::Any),
+        rtype::A => Some(RecordKind::V4),
+        rtype::AAAA => Some(RecordKind::V6),
+        rtype::ANY => Some(RecordKind::Any),
         _ => None,
     };
     if let Some(kind) = kind {
         // Fast path: a single instance needs no shuffling.
-        if let Some(instance) = pool.only(context, kind) {
-            let choice = std::iter::once((0, instance));
-            let (_, limit) = put_each(context, message, spot, kind, choice);
+        if let Some(instance) = pool.single(context, kind) {
+            let selection = std::iter::once((0, instance));
+            let (_, limit) = write_addresses(context, message, destination, kind, selection);
             let truncated = limit.is_some();
-            return Step::Done { truncated };
+            return AddressOutcome::Done { truncated };
         }
-        let capacity = message.room() / ADDRESS_OCTETS_MIN;
-        let choice = pool.select(context, tools, kind, capacity);
-        if choice.is_possible() {
-            let (answered, limit) = put_each(context, message, spot, kind, choice);
+        let capacity = message.remaining() / MIN_ADDRESS_RECORD_BYTES;
+        let selection = pool.select(context, state, kind, capacity);
+        if selection.has_remaining() {
+            let (answered, limit) = write_addresses(context, message, destination, kind, selection);
             if let Some(limit) = limit
-                && spot.section == Section::Answer
+                && destination.section == Section::Answer
             {
-                let cut = Cut {
+                let omission = Omission {
                     kind,
                     answered,
                     limit,
-                    room: message.room(),
+                    remaining: message.remaining(),
                 };
-                partial::note(context, tools, found, cut);
+                partial::report(context, state, found, omission);
             }
             // Do not set TC for `a_record_limit`: a retry over TCP would return no more records.
-            let truncated = limit.is_some_and(|limit| limit != Limit::Addresses);
-            return Step::Done { truncated };
+            let truncated = limit.is_some_and(|limit| limit != AnswerLimit::Addresses);
+            return AddressOutcome::Done { truncated };
         }
     }
     // The name has records of another type, which rules out a CNAME.
-    if pool.count(context, tools, Kind::Any) > 0 {
-        return Step::Done { truncated: false };
+    if pool.count(context, state, RecordKind::Any) > 0 {
+        return AddressOutcome::Done { truncated: false };
     }
-    let Some((_, instance)) = pool.select(context, tools, Kind::Host, 1).next() else {
-        return Step::Done { truncated: false };
+    let Some((_, instance)) = pool.select(context, state, RecordKind::Host, 1).next() else {
+        return AddressOutcome::Done { truncated: false };
     };
     match instance.host() {
         // An instance whose host name is the queried name itself resolves to its node's address.
-        Some(host) if message.is_same(spot.owner, host) => {
-            put_node(context, tools, message, spot, &instance.node)
+        Some(host) if message.is_same_name(destination.owner, host) => {
+            write_node_address(context, state, message, destination, &instance.node)
         }
-        Some(host) => put_alias(tools, message, spot, host),
-        None => Step::Done { truncated: false },
+        Some(host) => write_cname(state, message, destination, host),
+        None => AddressOutcome::Done { truncated: false },
     }
 }
 
 /// Writes one address per instance. Returns the number written, and the limit that stopped it, if
 /// any.
-fn put_each<'v>(
+fn write_addresses<'v>(
     context: &Context<'_>,
     message: &mut Message<'_>,
-    spot: Spot<'_>,
-    kind: Kind,
-    choice: impl Iterator<Item = (usize, &'v InstanceView)>,
-) -> (usize, Option<Limit>) {
+    destination: RecordTarget<'_>,
+    kind: RecordKind,
+    selection: impl Iterator<Item = (usize, &'v InstanceView)>,
+) -> (usize, Option<AnswerLimit>) {
     let mut written = 0;
-    for (_, instance) in choice {
+    for (_, instance) in selection {
         if written == context.settings.a_record_limit {
-            return (written, Some(Limit::Addresses));
+            return (written, Some(AnswerLimit::Addresses));
         }
-        if spot.section == Section::Answer && message.answers() >= context.answers_max {
-            return (written, Some(Limit::Answers));
+        if destination.section == Section::Answer && message.answer_count() >= context.max_answers {
+            return (written, Some(AnswerLimit::Answers));
         }
         let ip = match kind {
-            Kind::V4 => instance.v4.map(IpAddr::V4),
-            Kind::V6 => instance.v6.map(IpAddr::V6),
-            Kind::Any | Kind::Target | Kind::Host => instance.any(),
+            RecordKind::V4 => instance.v4.map(IpAddr::V4),
+            RecordKind::V6 => instance.v6.map(IpAddr::V6),
+            RecordKind::Any | RecordKind::Target | RecordKind::Host => instance.any(),
         };
         let Some(ip) = ip else { continue };
         if message
-            .address(spot.section, spot.owner, spot.ttl, ip)
+            .write_address(destination.section, destination.owner, destination.ttl, ip)
             .is_err()
         {
-            return (written, Some(Limit::Octets));
+            return (written, Some(AnswerLimit::MessageSize));
         }
         written += 1;
     }
@@ -129,13 +129,13 @@ fn put_each<'v>(
 }
 
 /// Writes the node's address of the queried type, or a CNAME if its address is a host name.
-pub(crate) fn put_node(
+pub(crate) fn write_node_address(
     context: &Context<'_>,
-    tools: &Tools,
+    state: &WorkerState,
     message: &mut Message<'_>,
-    spot: Spot<'_>,
+    destination: RecordTarget<'_>,
     node: &NodeView,
-) -> Step {
+) -> AddressOutcome {
     let ip = match context.qtype {
         rtype::A => node.v4.map(IpAddr::V4),
         rtype::AAAA => node.v6.map(IpAddr::V6),
@@ -143,30 +143,44 @@ pub(crate) fn put_node(
         _ => None,
     };
     if let Some(ip) = ip {
-        let written = message.address(spot.section, spot.owner, spot.ttl, ip);
-        return Step::Done {
+        let written =
+            message.write_address(destination.section, destination.owner, destination.ttl, ip);
+        return AddressOutcome::Done {
             truncated: written.is_err(),
         };
     }
-    let asks_address = matches!(
+    let wants_address = matches!(
         context.qtype,
         rtype::A | rtype::AAAA | rtype::ANY | rtype::CNAME
     );
     match &node.host {
-        Some(host) if asks_address && node.any.is_none() => put_alias(tools, message, spot, host),
-        _ => Step::Done { truncated: false },
+        Some(host) if wants_address && node.any.is_none() => {
+            write_cname(state, message, destination, host)
+        }
+        _ => AddressOutcome::Done { truncated: false },
     }
 }
 
 /// Writes a CNAME to a host name.
-fn put_alias(tools: &Tools, message: &mut Message<'_>, spot: Spot<'_>, host: &[u8]) -> Step {
+fn write_cname(
+    state: &WorkerState,
+    message: &mut Message<'_>,
+    destination: RecordTarget<'_>,
+    host: &[u8],
+) -> AddressOutcome {
     let target = NameParts::Whole(host);
-    match message.pointer(spot.section, spot.owner, rtype::CNAME, spot.ttl, target) {
-        Ok(place) => Step::Alias(place),
-        Err(Unwritten::Full) => Step::Done { truncated: true },
-        Err(Unwritten::Unencodable) => {
-            tools.count_unencodable();
-            Step::Done { truncated: false }
+    match message.write_name_record(
+        destination.section,
+        destination.owner,
+        rtype::CNAME,
+        destination.ttl,
+        target,
+    ) {
+        Ok(span) => AddressOutcome::Alias(span),
+        Err(WriteError::Full) => AddressOutcome::Done { truncated: true },
+        Err(WriteError::Unencodable) => {
+            state.count_unencodable();
+            AddressOutcome::Done { truncated: false }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Writes the records for each kind of name.
 
 pub(crate) mod addresses;
-pub(crate) mod chain;
+pub(crate) mod cname;
 pub(crate) mod node;
 pub(crate) mod reverse;
 pub(crate) mod service;

@@ -2,27 +2,27 @@
 
 use herald_store::catalog::index::NodeView;
 
-use super::addresses::{Spot, Step, put_node};
-use super::{chain, zone};
-use crate::answer::tools::{Context, Tools, Verdict};
+use super::addresses::{AddressOutcome, RecordTarget, write_node_address};
+use super::{cname, zone};
+use crate::answer::state::{Context, Outcome, WorkerState};
 use crate::wire::compress::NameParts;
 use crate::wire::encode::{Rcode, rtype};
-use crate::wire::message::{Message, Section, Unwritten};
+use crate::wire::message::{Message, Section, WriteError};
 use crate::wire::name::Name;
 
 /// Answers a query for the node named by the first `labels` labels of `name`, regardless of its
 /// health.
 pub(crate) fn answer(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     message: &mut Message<'_>,
     name: &Name,
     labels: usize,
-) -> Verdict {
+) -> Outcome {
     let deny = |message: &mut Message<'_>, rcode| {
-        zone::deny(message, rcode, NameParts::end_of_question(name, labels))
+        zone::write_negative(message, rcode, NameParts::question_suffix(name, labels))
     };
-    let guard = match tools.node_of_labels(name.wire(0, labels)) {
+    let guard = match state.node_by_labels(name.wire(0, labels)) {
         Ok(guard) => guard,
         // RFC 8020: the parent of existing names exists.
         Err(true) => return deny(message, Rcode::NoError),
@@ -31,40 +31,46 @@ pub(crate) fn answer(
     let Some(node) = guard.as_deref() else {
         return deny(message, Rcode::NxDomain);
     };
-    let spot = Spot {
+    let destination = RecordTarget {
         section: Section::Answer,
         owner: NameParts::Question,
         ttl: context.settings.node_ttl,
     };
-    let mut truncated = match put_node(context, tools, message, spot, node) {
-        Step::Done { truncated } => truncated,
-        Step::Alias(place) => chain::follow(context, tools, message, spot, place),
+    let mut truncated = match write_node_address(context, state, message, destination, node) {
+        AddressOutcome::Done { truncated } => truncated,
+        AddressOutcome::Alias(span) => cname::follow(context, state, message, destination, span),
     };
     if matches!(context.qtype, rtype::TXT | rtype::ANY) {
-        truncated |= put_metadata(message, spot, node).is_err();
+        truncated |= write_metadata(message, destination, node).is_err();
     }
-    let verdict = zone::conclude(context, message, name, labels, truncated);
-    let wants_more = matches!(context.qtype, rtype::A | rtype::AAAA) && !truncated;
-    if wants_more && context.settings.additional_txt {
-        let spot = Spot {
+    let outcome = zone::finish_answer(context, message, name, labels, truncated);
+    let allows_additional = matches!(context.qtype, rtype::A | rtype::AAAA) && !truncated;
+    if allows_additional && context.settings.additional_txt {
+        let destination = RecordTarget {
             section: Section::Additional,
-            ..spot
+            ..destination
         };
         let mark = message.mark();
-        if put_metadata(message, spot, node).is_err() {
+        if write_metadata(message, destination, node).is_err() {
             message.rewind(mark); // Unrequested metadata is sent completely or not at all.
         }
     }
-    verdict
+    outcome
 }
 
-fn put_metadata(
+fn write_metadata(
     message: &mut Message<'_>,
-    spot: Spot<'_>,
+    destination: RecordTarget<'_>,
     node: &NodeView,
-) -> Result<(), Unwritten> {
+) -> Result<(), WriteError> {
     for rdata in &node.txt {
-        message.ready(spot.section, spot.owner, rtype::TXT, spot.ttl, rdata)?;
+        message.write_raw_record(
+            destination.section,
+            destination.owner,
+            rtype::TXT,
+            destination.ttl,
+            rdata,
+        )?;
     }
     Ok(())
 }

@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use herald_store::catalog::state::AddressOwner;
 
 use super::zone;
-use crate::answer::tools::{Context, Tools, Verdict};
+use crate::answer::state::{Context, Outcome, WorkerState};
 use crate::config::settings::Zone;
-use crate::wire::compress::{NameParts, Place};
+use crate::wire::compress::{NameParts, NameSpan};
 use crate::wire::encode::{Rcode, rtype};
-use crate::wire::message::{Message, Section, Unwritten};
-use crate::wire::name::{LABEL_OCTETS_MAX, Name};
+use crate::wire::message::{Message, Section, WriteError};
+use crate::wire::name::{MAX_LABEL_BYTES, Name};
 
 /// Number of labels in `in-addr.arpa` and `ip6.arpa`.
 const APEX_LABELS: usize = 2;
@@ -21,11 +21,11 @@ const V6_LABELS: usize = 34;
 
 /// The meaning of a name below `arpa.`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reverse {
+pub(crate) enum ReverseName {
     /// A complete address.
     Address(IpAddr),
     /// An address prefix or an apex. It exists, because longer names may.
-    Part,
+    Prefix,
     /// Neither.
     Other,
 }
@@ -39,12 +39,12 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     // The label count is enough here: `answer` parses the address, and forwards what it does not
     // find.
     let is_v4 = || zone.wire.ends_with(b"\x07in-addr\x04arpa\0");
-    if name.labels() == V6_LABELS || (name.labels() == V4_LABELS && is_v4()) {
+    if name.label_count() == V6_LABELS || (name.label_count() == V4_LABELS && is_v4()) {
         return false;
     }
     // In a `reverse_zones` zone, the parents of the catalog's addresses must continue to exist. A
     // recursor would deny those in private ranges (RFC 6303).
-    let is_own_parent = zone.labels > APEX_LABELS && read(name) == Reverse::Part;
+    let is_own_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
     !is_own_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
 }
 
@@ -52,51 +52,53 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
 /// query to the recursors.
 pub(crate) fn answer(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     message: &mut Message<'_>,
     name: &Name,
     zone: &Zone,
     may_recurse: bool,
-) -> Option<Verdict> {
-    let apex_label = name.labels().checked_sub(zone.labels)?;
+) -> Option<Outcome> {
+    let apex_label = name.label_count().checked_sub(zone.label_count)?;
     if apex_label == 0 && matches!(context.qtype, rtype::SOA | rtype::NS) {
-        return Some(zone::answer_apex(context, tools, message));
+        return Some(zone::answer_apex(context, state, message));
     }
-    let apex = NameParts::end_of_question(name, apex_label);
-    let owner = match read(name) {
-        Reverse::Part => return Some(zone::deny(message, Rcode::NoError, apex)),
-        Reverse::Address(ip) => tools.owner_of(ip.to_canonical()),
-        Reverse::Other => None,
+    let apex = NameParts::question_suffix(name, apex_label);
+    let owner = match parse(name) {
+        ReverseName::Prefix => return Some(zone::write_negative(message, Rcode::NoError, apex)),
+        ReverseName::Address(ip) => state.owner_of(ip.to_canonical()),
+        ReverseName::Other => None,
     };
     let Some(owner) = owner else {
-        return (!may_recurse).then(|| zone::deny(message, Rcode::NxDomain, apex));
+        return (!may_recurse).then(|| zone::write_negative(message, Rcode::NxDomain, apex));
     };
     if !matches!(context.qtype, rtype::PTR | rtype::ANY) {
-        return Some(zone::deny(message, Rcode::NoError, apex));
+        return Some(zone::write_negative(message, Rcode::NoError, apex));
     }
-    Some(match put(context, message, &owner) {
-        Ok(_) => Verdict::answered(false),
-        Err(Unwritten::Full) => Verdict::answered(true),
-        Err(Unwritten::Unencodable) => {
-            tools.count_unencodable();
-            zone::deny(message, Rcode::NoError, apex)
+    Some(match write_ptr(context, message, &owner) {
+        Ok(_) => Outcome::answered(false),
+        Err(WriteError::Full) => Outcome::answered(true),
+        Err(WriteError::Unencodable) => {
+            state.count_unencodable();
+            zone::write_negative(message, Rcode::NoError, apex)
         }
     })
 }
 
-fn put(
+fn write_ptr(
     context: &Context<'_>,
     message: &mut Message<'_>,
     owner: &AddressOwner,
-) -> Result<Place, Unwritten> {
+) -> Result<NameSpan, WriteError> {
     let mut wire = [0; 256];
     let target = match owner {
-        AddressOwner::Node(name) => labels(name.as_str(), &mut wire).map(NameParts::Node),
-        AddressOwner::Service(name) => labels(name.as_str(), &mut wire).map(NameParts::Service),
+        AddressOwner::Node(name) => encode_labels(name.as_str(), &mut wire).map(NameParts::Node),
+        AddressOwner::Service(name) => {
+            encode_labels(name.as_str(), &mut wire).map(NameParts::Service)
+        }
     };
-    let target = target.ok_or(Unwritten::Unencodable)?;
+    let target = target.ok_or(WriteError::Unencodable)?;
     let ttl = context.settings.node_ttl;
-    message.pointer(
+    message.write_name_record(
         Section::Answer,
         NameParts::Question,
         rtype::PTR,
@@ -106,59 +108,59 @@ fn put(
 }
 
 /// Encodes the labels of a dotted name into `wire`, without the root.
-fn labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
-    let mut at = 0;
+fn encode_labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
+    let mut offset = 0;
     for label in text.split('.') {
-        let end = at + 1 + label.len();
+        let end = offset + 1 + label.len();
         let length = u8::try_from(label.len()).ok()?;
-        if !(1..=LABEL_OCTETS_MAX).contains(&label.len()) {
+        if !(1..=MAX_LABEL_BYTES).contains(&label.len()) {
             return None;
         }
-        let (first, rest) = wire.get_mut(at..end)?.split_first_mut()?;
+        let (first, rest) = wire.get_mut(offset..end)?.split_first_mut()?;
         *first = length;
         rest.copy_from_slice(label.as_bytes());
-        at = end;
+        offset = end;
     }
-    wire.get(..at)
+    wire.get(..offset)
 }
 
 /// Parses a name below `arpa.`.
-pub(crate) fn read(name: &Name) -> Reverse {
-    let labels = name.labels();
+pub(crate) fn parse(name: &Name) -> ReverseName {
+    let labels = name.label_count();
     match name.suffix(labels.saturating_sub(2)) {
         b"\x07in-addr\x04arpa\0" => match labels {
-            V4_LABELS => read_v4(name).map_or(Reverse::Other, Reverse::Address),
-            ..V4_LABELS => Reverse::Part,
-            _ => Reverse::Other,
+            V4_LABELS => parse_v4(name).map_or(ReverseName::Other, ReverseName::Address),
+            ..V4_LABELS => ReverseName::Prefix,
+            _ => ReverseName::Other,
         },
         b"\x03ip6\x04arpa\0" => match labels {
-            V6_LABELS => read_v6(name).map_or(Reverse::Other, Reverse::Address),
-            ..V6_LABELS => Reverse::Part,
-            _ => Reverse::Other,
+            V6_LABELS => parse_v6(name).map_or(ReverseName::Other, ReverseName::Address),
+            ..V6_LABELS => ReverseName::Prefix,
+            _ => ReverseName::Other,
         },
-        b"\x04arpa\0" => Reverse::Part,
-        _ => Reverse::Other,
+        b"\x04arpa\0" => ReverseName::Prefix,
+        _ => ReverseName::Other,
     }
 }
 
 /// Parses four decimal numbers without leading zeros, in reverse order.
-fn read_v4(name: &Name) -> Option<IpAddr> {
-    let mut octets = [0; 4];
-    for (label, octet) in octets.iter_mut().rev().enumerate() {
+fn parse_v4(name: &Name) -> Option<IpAddr> {
+    let mut bytes = [0; 4];
+    for (label, byte) in bytes.iter_mut().rev().enumerate() {
         let digits = name.label(label);
         let is_padded = digits.len() > 1 && digits.starts_with(b"0");
         let is_number = digits.iter().all(u8::is_ascii_digit) && !is_padded;
-        *octet = std::str::from_utf8(digits)
+        *byte = std::str::from_utf8(digits)
             .ok()
             .filter(|_| is_number)?
             .parse()
             .ok()?;
     }
-    Some(Ipv4Addr::from(octets).into())
+    Some(Ipv4Addr::from(bytes).into())
 }
 
 /// Parses 32 hexadecimal digits, in reverse order.
-fn read_v6(name: &Name) -> Option<IpAddr> {
+fn parse_v6(name: &Name) -> Option<IpAddr> {
     let mut bits = 0_u128;
     for label in (0..32).rev() {
         let &[digit] = name.label(label) else {
@@ -175,22 +177,22 @@ mod tests {
     use super::*;
     use crate::wire::name::wire_from_text;
 
-    fn reverse(text: &str) -> Reverse {
+    fn reverse(text: &str) -> ReverseName {
         let mut name = Name::default();
-        name.read(&wire_from_text(text, 255).unwrap()).unwrap();
-        read(&name)
+        name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+        parse(&name)
     }
 
     #[test]
-    fn whole_names_are_addresses_and_shorter_ones_parts() {
+    fn complete_names_are_addresses_and_shorter_ones_prefixes() {
         assert_eq!(
             reverse("1.0.0.10.IN-ADDR.arpa"),
-            Reverse::Address(IpAddr::from([10, 0, 0, 1]))
+            ReverseName::Address(IpAddr::from([10, 0, 0, 1]))
         );
         let digits = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2";
         assert_eq!(
             reverse(&format!("{digits}.ip6.arpa")),
-            Reverse::Address("2001:db8::1".parse().unwrap())
+            ReverseName::Address("2001:db8::1".parse().unwrap())
         );
         for part in [
             "10.in-addr.arpa",
@@ -199,12 +201,12 @@ mod tests {
             "8.b.d.ip6.arpa",
             "arpa",
         ] {
-            assert_eq!(reverse(part), Reverse::Part, "{part}");
+            assert_eq!(reverse(part), ReverseName::Prefix, "{part}");
         }
     }
 
     #[test]
-    fn names_that_are_no_address_are_neither() {
+    fn invalid_names_are_neither_address_nor_prefix() {
         for other in [
             "5.1.0.0.10.in-addr.arpa",
             "256.0.0.10.in-addr.arpa",
@@ -213,11 +215,11 @@ mod tests {
             "+1.0.0.10.in-addr.arpa",
             "e164.arpa",
         ] {
-            assert_eq!(reverse(other), Reverse::Other, "{other}");
+            assert_eq!(reverse(other), ReverseName::Other, "{other}");
         }
         assert_eq!(
             reverse("0.0.0.0.in-addr.arpa"),
-            Reverse::Address(IpAddr::from([0, 0, 0, 0]))
+            ReverseName::Address(IpAddr::from([0, 0, 0, 0]))
         );
     }
 }

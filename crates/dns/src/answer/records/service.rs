@@ -1,13 +1,13 @@
 //! Answers service queries with the instances that `lookup` finds.
 
-use super::addresses::{Spot, Step, put_service};
-use super::{chain, srv, zone};
+use super::addresses::{AddressOutcome, RecordTarget, write_service_addresses};
+use super::{cname, srv, zone};
 use crate::answer::instances::lookup;
-use crate::answer::instances::lookup::{Absence, ServiceMatch};
-use crate::answer::instances::select::Kind;
-use crate::answer::tools::{Context, Tools, Verdict};
+use crate::answer::instances::lookup::{NoMatch, ServiceMatch};
+use crate::answer::instances::select::RecordKind;
+use crate::answer::state::{Context, Outcome, WorkerState};
 use crate::wire::compress::NameParts;
-use crate::wire::edns::Code;
+use crate::wire::edns::EdeCode;
 use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section};
 use crate::wire::name::Name;
@@ -17,59 +17,61 @@ use crate::wire::name::Name;
 /// too expensive for this thread or another datacenter should answer.
 pub(crate) fn answer(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     message: &mut Message<'_>,
     name: &Name,
     labels: usize,
     implied: bool,
-) -> Option<Verdict> {
-    let outcome = lookup::resolve(context, tools, name, labels, |tools, found| {
-        if found.pool.count(context, tools, Kind::Target) == 0 {
-            tools.reasons = found.reasons(tools);
+) -> Option<Outcome> {
+    let outcome = lookup::resolve(context, state, name, labels, |state, found| {
+        if found.candidates.count(context, state, RecordKind::Target) == 0 {
+            state.exclusions = found.exclusions(state);
             return None;
         }
-        Some(put_found(context, tools, message, &found, implied))
+        Some(write_records(context, state, message, &found, implied))
     });
-    if matches!(outcome, Ok(None) | Err(Absence::Missing))
-        && tools.passes_on(lookup::parts(name, labels).0)
+    if matches!(outcome, Ok(None) | Err(NoMatch::Missing))
+        && state.try_defer(lookup::split_service_name(name, labels).0)
     {
         return None;
     }
-    let owner = || NameParts::end_of_question(name, labels);
+    let owner = || NameParts::question_suffix(name, labels);
     Some(match outcome {
-        Ok(Some(truncated)) => zone::conclude(context, message, name, labels, truncated),
-        Ok(None) => Verdict {
-            error: Some(Code::Other),
-            ..zone::deny(message, Rcode::NoError, owner())
+        Ok(Some(truncated)) => zone::finish_answer(context, message, name, labels, truncated),
+        Ok(None) => Outcome {
+            error: Some(EdeCode::Other),
+            ..zone::write_negative(message, Rcode::NoError, owner())
         },
-        Err(Absence::Empty) => zone::deny(message, Rcode::NoError, owner()),
-        Err(Absence::Missing) => zone::deny(message, Rcode::NxDomain, owner()),
-        Err(Absence::Address(ip)) => zone::answer_address(context, message, name, ip),
-        Err(Absence::Costly) => return None,
+        Err(NoMatch::EmptyNonTerminal) => zone::write_negative(message, Rcode::NoError, owner()),
+        Err(NoMatch::Missing) => zone::write_negative(message, Rcode::NxDomain, owner()),
+        Err(NoMatch::Address(ip)) => zone::answer_address(context, message, name, ip),
+        Err(NoMatch::TooExpensive) => return None,
     })
 }
 
 /// Writes the records of a service that has eligible instances. Returns whether any were omitted
 /// for lack of space.
-pub(crate) fn put_found(
+pub(crate) fn write_records(
     context: &Context<'_>,
-    tools: &mut Tools,
+    state: &mut WorkerState,
     message: &mut Message<'_>,
     found: &ServiceMatch<'_>,
     implied: bool,
 ) -> bool {
     match context.qtype {
-        rtype::SRV => srv::put(context, tools, message, found),
+        rtype::SRV => srv::write_answer(context, state, message, found),
         _ if implied => false,
         _ => {
-            let spot = Spot {
+            let destination = RecordTarget {
                 section: Section::Answer,
                 owner: NameParts::Question,
                 ttl: found.ttl,
             };
-            match put_service(context, tools, message, spot, found) {
-                Step::Done { truncated } => truncated,
-                Step::Alias(place) => chain::follow(context, tools, message, spot, place),
+            match write_service_addresses(context, state, message, destination, found) {
+                AddressOutcome::Done { truncated } => truncated,
+                AddressOutcome::Alias(span) => {
+                    cname::follow(context, state, message, destination, span)
+                }
             }
         }
     }

@@ -39,17 +39,17 @@ keys! {
     pub struct Options {
         /// Domain that DNS answers for.
         domain: String = "consul.".to_owned()
-            => key_with("domain", |it| domain(it.filled()?)).shown("DNSDomain"),
+            => key_with("domain", |it| domain(it.non_empty()?)).shown("DNSDomain"),
         /// Alternative domain that serves the same records.
         alt_domain: Option<String>
-            => key_with("alt_domain", |it| Some(domain(it.filled()?))).shown("DNSAltDomain"),
+            => key_with("alt_domain", |it| Some(domain(it.non_empty()?))).shown("DNSAltDomain"),
         /// The local datacenter.
         datacenter: Datacenter = datacenter,
         /// This agent's node, which `ns.<zone>` falls back to.
         node_name: NodeName = node_name,
         /// TTL of node records.
         node_ttl: Duration
-            => key_with("dns_config.node_ttl", ttl).reloads().shown_as("DNSNodeTTL", time),
+            => key_with("dns_config.node_ttl", ttl).reloads().shown_as("DNSNodeTTL", as_go_duration),
         /// TTL of service records, by service name. A name that ends in `*` is a prefix. An exact
         /// name takes precedence over a prefix, and a longer prefix over a shorter one.
         service_ttl: BTreeMap<String, Duration>
@@ -76,7 +76,7 @@ keys! {
         enable_additional_node_meta_txt: bool = true
             => key("dns_config.enable_additional_node_meta_txt").reloads().shown("DNSNodeMetaTXT"),
         /// Timers of the SOA record.
-        soa: Soa => part(),
+        soa: Soa => nested(),
         /// Lets DNS answer from the agent's memory without consulting the leader.
         allow_stale: bool = true => key("dns_config.allow_stale").reloads().shown("DNSAllowStale"),
         /// Maximum age of the agent's data. Beyond it, DNS consults the leader before answering.
@@ -85,11 +85,11 @@ keys! {
         /// Maximum size of a UDP answer in bytes, whatever the client accepts. It limits
         /// amplification by queries with a forged source address. Default: 65000 for this machine
         /// and its networks, 1232 for others.
-        udp_response_max: Option<u16>
+        max_udp_size: Option<u16>
             => key_with("dns_config.udp_response_max", |it| Some(it.integer(512..=65_000)))
                 .reloads(),
         /// The networks of this machine's interfaces.
-        own_networks: Vec<Network> => derived().reloads(),
+        local_networks: Vec<Network> => derived().reloads(),
         /// Zones below `in-addr.arpa.` or `ip6.arpa.` that are used as the owner of the SOA record
         /// for the reverse names in them.
         reverse_zones: Vec<String>
@@ -99,29 +99,29 @@ keys! {
         edns_size: u16 = 1232,
         /// The static zones, which the slow path serves. The longest matching zone wins, even over
         /// `domain`.
-        slow_zones: Vec<String>,
+        static_zones: Vec<String>,
         /// The name servers for all other names.
-        recursors: RecursorOptions => part(),
+        recursors: RecursorOptions => nested(),
         /// The secondary name servers that receive a copy of the zone.
-        transfer: TransferOptions => part(),
+        transfer: TransferOptions => nested(),
     }
     pub fn new(datacenter: Datacenter, node_name: NodeName);
 }
 
 /// Maximum TTL, in seconds (RFC 2181 §8).
-const TTL_SECONDS_MAX: u32 = 2_147_483_647;
+const MAX_TTL_SECONDS: u32 = 2_147_483_647;
 
 fn seconds(field: &mut Field<'_>) -> Option<Duration> {
-    let seconds = field.integer(0..=TTL_SECONDS_MAX.into());
+    let seconds = field.integer(0..=MAX_TTL_SECONDS.into());
     seconds.map(Duration::from_secs)
 }
 
 fn ttl(field: &mut Field<'_>) -> Option<Duration> {
     let ttl: Duration = field.get()?;
     match ttl.as_secs() {
-        seconds if seconds <= TTL_SECONDS_MAX.into() => Some(ttl),
-        seconds => field.refuse(format!(
-            "time to live of {seconds} s, at most {TTL_SECONDS_MAX} s are allowed"
+        seconds if seconds <= MAX_TTL_SECONDS.into() => Some(ttl),
+        seconds => field.reject(format!(
+            "time to live of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"
         )),
     }
 }
@@ -161,7 +161,7 @@ pub enum SettingsError {
     },
     /// A TSIG key is missing its name or its secret.
     #[error("dns_config.transfer.key_name and dns_config.transfer.key_secret need each other")]
-    HalfKey,
+    IncompleteKey,
     /// A number is out of range.
     #[error("{key} is {value}, {min} to {max} are allowed")]
     Range {

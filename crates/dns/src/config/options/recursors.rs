@@ -27,11 +27,11 @@ keys! {
                 text.parse().map_err(|_| format!("{text:?} is neither sequential nor random"))
             })
         })
-        .reloads().shown_as("DNSRecursorStrategy", text),
+        .reloads().shown_as("DNSRecursorStrategy", as_string),
         /// Maximum time to wait for one recursor before trying the next.
         timeout: Duration = Duration::from_secs(2)
-            => span("dns_config.recursor_timeout", Duration::from_millis(1)..=Duration::from_secs(60))
-                .reloads().shown_as("DNSRecursorTimeout", time),
+            => duration_within("dns_config.recursor_timeout", Duration::from_millis(1)..=Duration::from_secs(60))
+                .reloads().shown_as("DNSRecursorTimeout", as_go_duration),
         /// Maximum number of recursor answers in the cache; 0 disables the cache.
         cache_entries: usize = 8_192
             => integer("dns_config.recursor_cache_entries", 0..=1_000_000).reloads(),

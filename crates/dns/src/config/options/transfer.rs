@@ -19,28 +19,28 @@ keys! {
         /// Additional networks that may transfer the zone, but receive no NOTIFY. Default: none.
         allow: Vec<Network> => key("dns_config.transfer.allow").reloads(),
         /// Minimum time between two NOTIFY messages from this server to one secondary.
-        notify_pause: Duration = Duration::from_secs(1)
-            => span("dns_config.transfer.notify_pause", Duration::ZERO..=Duration::from_secs(60))
+        notify_interval: Duration = Duration::from_secs(1)
+            => duration_within("dns_config.transfer.notify_pause", Duration::ZERO..=Duration::from_secs(60))
                 .reloads(),
         /// Maximum number of records per name and type in a transfer. BIND rejects a zone with more
         /// than 100, unless its `max-records-per-type` allows them.
-        records_max: u16 = 100 => integer("dns_config.transfer.records_max", 1..=1_000).reloads(),
+        max_records_per_type: u16 = 100 => integer("dns_config.transfer.records_max", 1..=1_000).reloads(),
         /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. It also signs
         /// each NOTIFY. Default: none, and access is decided by address alone.
         key_name: Option<String>
-            => key_with("dns_config.transfer.key_name", |it| Some(domain(it.filled()?)))
+            => key_with("dns_config.transfer.key_name", |it| Some(domain(it.non_empty()?)))
                 .reloads().shown("DNSTransferKeyName"),
         /// Secret of that key in base64, at least 16 bytes; `herald keygen` generates one. Default:
         /// none.
         key_secret: Option<Secret>
-            => key_with("dns_config.transfer.key_secret", |it| Some(Secret::read(it.filled()?)))
+            => key_with("dns_config.transfer.key_secret", |it| Some(Secret::read(it.non_empty()?)))
                 .reloads(),
     }
 }
 
 impl TransferOptions {
     /// Returns whether any name server may transfer the zone.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !(self.notify.is_empty() && self.allow.is_empty())
     }
 

@@ -12,22 +12,22 @@ use herald_types::{Datacenter, Network};
 
 use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
 use super::ttls::ServiceTtls;
-use crate::wire::name::{NAME_OCTETS_MAX, Name, count_labels, labels, wire_from_text};
+use crate::wire::name::{MAX_NAME_BYTES, Name, count_labels, labels, wire_from_text};
 
 /// Maximum TTL, in seconds (RFC 2181 §8).
-pub(crate) const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
+pub(crate) const MAX_TTL_SECONDS: u64 = 0x7fff_ffff;
 /// The UDP payload size that every client must accept (RFC 1035 §4.2.1, RFC 6891 §6.2.3).
-pub(crate) const UDP_OCTETS_MIN: u16 = 512;
+pub(crate) const MIN_UDP_BYTES: u16 = 512;
 /// Maximum size of a UDP reply.
-pub(crate) const UDP_OCTETS_MAX: u16 = 65_000;
+pub(crate) const MAX_UDP_BYTES: u16 = 65_000;
 /// Default maximum size of a UDP reply to a client outside the local networks. It avoids
 /// fragmentation on common paths.
-const UDP_OCTETS_FOREIGN: u16 = 1_232;
+const DEFAULT_EXTERNAL_UDP_BYTES: u16 = 1_232;
 /// Maximum number of answer records for a UDP client without EDNS.
-const UDP_ANSWERS_MAX: usize = 8;
+const MAX_UDP_ANSWERS: usize = 8;
 /// Length of the longest prefix generated before `<datacenter>.<zone>`: an IPv6 address in hex, and
 /// `addr`.
-const ADDRESS_LABELS_OCTETS: usize = 33 + 5;
+const ADDRESS_LABELS_BYTES: usize = 33 + 5;
 
 /// A zone answered from the catalog, or a reverse zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,46 +35,46 @@ pub struct Zone {
     /// Name in wire format and lower case, with the root.
     pub(crate) wire: Box<[u8]>,
     /// Number of labels.
-    pub(crate) labels: usize,
+    pub(crate) label_count: usize,
     /// `<datacenter>.<zone>`, the suffix of generated names. Empty for a reverse zone, below which
     /// no names are generated.
-    pub(crate) names_end: Box<[u8]>,
+    pub(crate) name_suffix: Box<[u8]>,
 }
 
 impl Zone {
-    fn of_catalog(wire: Box<[u8]>, datacenter_label: &[u8]) -> Self {
+    fn catalog(wire: Box<[u8]>, datacenter_label: &[u8]) -> Self {
         Self {
-            names_end: [datacenter_label, &wire].concat().into(),
+            name_suffix: [datacenter_label, &wire].concat().into(),
             ..Self::reverse(wire)
         }
     }
 
     fn reverse(wire: Box<[u8]>) -> Self {
         Self {
-            labels: count_labels(&wire),
+            label_count: count_labels(&wire),
             wire,
-            names_end: Box::default(),
+            name_suffix: Box::default(),
         }
     }
 
     fn covers(&self, name: &Name) -> bool {
-        name.labels()
-            .checked_sub(self.labels)
+        name.label_count()
+            .checked_sub(self.label_count)
             .is_some_and(|label| name.suffix(label) == &*self.wire)
     }
 }
 
 /// The zone that a name belongs to, by longest matching suffix.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Home<'a> {
+pub(crate) enum ZoneMatch<'a> {
     /// `domain` or `alt_domain`.
     Catalog(&'a Zone),
     /// Below `arpa.`. The zone is the apex that owns the SOA.
     Reverse(&'a Zone),
     /// A static zone, which the slow path serves.
-    Slow,
+    Static,
     /// None of herald's zones.
-    Outside,
+    External,
 }
 
 /// Validated settings, ready for use. See [`Options`] for their meaning.
@@ -88,13 +88,13 @@ pub struct Settings {
     catalog_zones: Vec<Zone>,
     /// Longest first; the last one is `arpa.` itself.
     reverse_zones: Vec<Zone>,
-    slow_zones: HashSet<Box<[u8]>>,
-    slow_labels_max: Option<usize>,
+    static_zones: HashSet<Box<[u8]>>,
+    max_static_zone_labels: Option<usize>,
     /// All names above a catalog zone or a static zone, in wire format.
     zone_parents: HashSet<Box<[u8]>>,
     pub(crate) datacenter: Datacenter,
     /// Whether `datacenter` differs from this agent's own.
-    pub(crate) is_foreign: bool,
+    pub(crate) is_remote: bool,
     /// The datacenter's label with its length octet.
     pub(crate) datacenter_label: Box<[u8]>,
     /// This agent's node name, lowercased for catalog lookups.
@@ -114,12 +114,12 @@ pub struct Settings {
     pub(crate) allow_stale: bool,
     pub(crate) max_stale: Duration,
     /// Maximum UDP size for clients in the local networks, and for all others.
-    udp_response_max: (u16, u16),
-    own_networks: Vec<Network>,
+    max_udp_size: (u16, u16),
+    local_networks: Vec<Network>,
     pub(crate) edns_size: u16,
     pub(crate) recursors: RecursorOptions,
     pub(crate) transfer: TransferOptions,
-    transferred: Option<Arc<zone::Settings>>,
+    transfer_settings: Option<Arc<zone::Settings>>,
 }
 
 impl Settings {
@@ -128,12 +128,12 @@ impl Settings {
     /// # Errors
     /// [`SettingsError`] for the first invalid option.
     pub fn new(options: Options) -> Result<Self, SettingsError> {
-        let datacenter_label = label(options.datacenter.as_str());
+        let datacenter_label = encode_label(options.datacenter.as_str());
         let catalog_zones = catalog_zones(&options, &datacenter_label)?;
-        let slow_zones = slow_zones(&options.slow_zones)?;
+        let static_zones = parse_static_zones(&options.static_zones)?;
         let zone = zone_settings(&options)?;
         if options.transfer.key_name.is_some() != options.transfer.key_secret.is_some() {
-            return Err(SettingsError::HalfKey);
+            return Err(SettingsError::IncompleteKey);
         }
         validate_range(
             "dns_config.udp_answer_limit",
@@ -143,33 +143,33 @@ impl Settings {
         )?;
         validate_range(
             "dns_config.udp_response_max",
-            options.udp_response_max.unwrap_or(UDP_OCTETS_MAX).into(),
-            UDP_OCTETS_MIN.into(),
-            UDP_OCTETS_MAX.into(),
+            options.max_udp_size.unwrap_or(MAX_UDP_BYTES).into(),
+            MIN_UDP_BYTES.into(),
+            MAX_UDP_BYTES.into(),
         )?;
         validate_range(
             "the EDNS size",
             options.edns_size.into(),
-            UDP_OCTETS_MIN.into(),
+            MIN_UDP_BYTES.into(),
             u16::MAX.into(),
         )?;
         let apexes = catalog_zones.iter().map(|zone| &zone.wire);
-        let apexes = apexes.chain(&slow_zones);
+        let apexes = apexes.chain(&static_zones);
         Ok(Self {
             zone_parents: apexes.flat_map(|apex| parents(apex)).collect(),
             catalog_zones,
             reverse_zones: reverse_zones(&options.reverse_zones)?,
-            slow_labels_max: slow_zones.iter().map(|wire| count_labels(wire)).max(),
-            slow_zones,
+            max_static_zone_labels: static_zones.iter().map(|wire| count_labels(wire)).max(),
+            static_zones,
             datacenter: options.datacenter,
-            is_foreign: false,
+            is_remote: false,
             datacenter_label,
             node_folded: options.node_name.folded(),
             node_ttl: zone.node_ttl,
             service_ttls: ServiceTtls::new(&zone.service_ttl),
             only_passing: options.only_passing,
             enable_truncate: options.enable_truncate,
-            udp_answer_limit: options.udp_answer_limit.min(UDP_ANSWERS_MAX),
+            udp_answer_limit: options.udp_answer_limit.min(MAX_UDP_ANSWERS),
             a_record_limit: match options.a_record_limit {
                 0 => usize::MAX,
                 limit => limit,
@@ -180,37 +180,37 @@ impl Settings {
             soa_ttl: zone.negative_ttl,
             allow_stale: options.allow_stale,
             max_stale: options.max_stale,
-            udp_response_max: match options.udp_response_max {
-                Some(octets) => (octets, octets),
-                None => (UDP_OCTETS_MAX, UDP_OCTETS_FOREIGN),
+            max_udp_size: match options.max_udp_size {
+                Some(size) => (size, size),
+                None => (MAX_UDP_BYTES, DEFAULT_EXTERNAL_UDP_BYTES),
             },
-            own_networks: options.own_networks,
+            local_networks: options.local_networks,
             edns_size: options.edns_size,
             recursors: options.recursors,
-            transferred: options.transfer.is_on().then(|| Arc::new(zone)),
+            transfer_settings: options.transfer.is_enabled().then(|| Arc::new(zone)),
             transfer: options.transfer,
         })
     }
 
     /// Returns these settings adapted to a remote datacenter, or `None` if its generated names
     /// would be too long.
-    pub(crate) fn of_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
-        let datacenter_label = label(datacenter.as_str());
+    pub(crate) fn for_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
+        let datacenter_label = encode_label(datacenter.as_str());
         let zone = |zone: &Zone| {
-            let zone = Zone::of_catalog(zone.wire.clone(), &datacenter_label);
-            (ADDRESS_LABELS_OCTETS + zone.names_end.len() <= NAME_OCTETS_MAX).then_some(zone)
+            let zone = Zone::catalog(zone.wire.clone(), &datacenter_label);
+            (ADDRESS_LABELS_BYTES + zone.name_suffix.len() <= MAX_NAME_BYTES).then_some(zone)
         };
         Some(Self {
             catalog_zones: self.catalog_zones.iter().map(zone).collect::<Option<_>>()?,
             datacenter: datacenter.clone(),
-            is_foreign: true,
+            is_remote: true,
             datacenter_label,
             ..self.clone()
         })
     }
 
     /// Returns the zone with the same name as `zone`, which belongs to other settings.
-    pub(crate) fn same_zone(&self, zone: &Zone) -> &Zone {
+    pub(crate) fn matching_zone(&self, zone: &Zone) -> &Zone {
         match &*self.catalog_zones {
             [_, alternative] if alternative.wire == zone.wire => alternative,
             _ => self.primary(),
@@ -230,54 +230,57 @@ impl Settings {
 
     /// Returns the maximum UDP reply size for `client`, which advertised `accepted`. Without EDNS
     /// it is 512.
-    pub(crate) fn datagram_max(&self, client: IpAddr, accepted: Option<u16>) -> u16 {
+    pub(crate) fn max_datagram_bytes(&self, client: IpAddr, accepted: Option<u16>) -> u16 {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
-        let accepted = accepted.map_or(UDP_OCTETS_MIN, |octets| octets.max(UDP_OCTETS_MIN));
-        let (most, foreign) = self.udp_response_max;
+        let accepted = accepted.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
+        let (max, external) = self.max_udp_size;
         // Most clients accept no more than the external limit, which saves the network check.
-        if accepted <= foreign || !self.is_near(client) {
-            accepted.min(foreign)
+        if accepted <= external || !self.is_local_client(client) {
+            accepted.min(external)
         } else {
-            accepted.min(most)
+            accepted.min(max)
         }
     }
 
-    fn is_near(&self, client: IpAddr) -> bool {
-        let mut networks = self.own_networks.iter();
+    fn is_local_client(&self, client: IpAddr) -> bool {
+        let mut networks = self.local_networks.iter();
         client.to_canonical().is_loopback() || networks.any(|network| network.contains(client))
     }
 
     /// Returns the zone that `name` belongs to. The longest suffix wins.
-    pub(crate) fn home(&self, name: &Name) -> Home<'_> {
+    pub(crate) fn match_zone(&self, name: &Name) -> ZoneMatch<'_> {
         let catalog = self
             .catalog_zones
             .iter()
             .filter(|zone| zone.covers(name))
-            .max_by_key(|zone| zone.labels);
-        let (home, depth) = match catalog {
-            Some(zone) => (Home::Catalog(zone), zone.labels),
+            .max_by_key(|zone| zone.label_count);
+        let (zone_match, depth) = match catalog {
+            Some(zone) => (ZoneMatch::Catalog(zone), zone.label_count),
             None => match self.reverse_zones.iter().find(|zone| zone.covers(name)) {
-                Some(zone) => (Home::Reverse(zone), zone.labels),
-                None => (Home::Outside, 0),
+                Some(zone) => (ZoneMatch::Reverse(zone), zone.label_count),
+                None => (ZoneMatch::External, 0),
             },
         };
         let longer = self
-            .slow_labels_max
-            .filter(|_| self.in_slow_zone(name, depth, &home));
-        longer.map_or(home, |_| Home::Slow)
+            .max_static_zone_labels
+            .filter(|_| self.in_static_zone(name, depth, &zone_match));
+        longer.map_or(zone_match, |_| ZoneMatch::Static)
     }
 
     /// Returns whether a static zone with more than `depth` labels covers `name`. For a name
     /// outside all other zones, a static root zone counts too.
-    fn in_slow_zone(&self, name: &Name, depth: usize, home: &Home<'_>) -> bool {
-        let least = match home {
-            Home::Outside => 0,
+    fn in_static_zone(&self, name: &Name, depth: usize, zone_match: &ZoneMatch<'_>) -> bool {
+        let min = match zone_match {
+            ZoneMatch::External => 0,
             _ => depth + 1,
         };
-        let most = self.slow_labels_max.unwrap_or(0).min(name.labels());
-        (least..=most).rev().any(|labels| {
-            self.slow_zones
-                .contains(name.suffix(name.labels() - labels))
+        let max = self
+            .max_static_zone_labels
+            .unwrap_or(0)
+            .min(name.label_count());
+        (min..=max).rev().any(|labels| {
+            self.static_zones
+                .contains(name.suffix(name.label_count() - labels))
         })
     }
 
@@ -296,15 +299,17 @@ impl Settings {
     /// Returns whether the labels of `name` before `zone_label` end in a catalog zone again, as in
     /// `web.service.consul.consul`. Resolvers with a search list send such names, and they never
     /// exist.
-    pub(crate) fn is_doubled(&self, name: &Name, zone_label: usize) -> bool {
+    pub(crate) fn repeats_zone(&self, name: &Name, zone_label: usize) -> bool {
         self.catalog_zones.iter().any(|zone| {
-            zone_label.checked_sub(zone.labels).is_some_and(|first| {
-                let labels = name.wire(first, zone_label);
-                zone.wire
-                    .split_last()
-                    .is_some_and(|(_, wire)| wire == labels)
-                    && *self.datacenter_label != *labels
-            })
+            zone_label
+                .checked_sub(zone.label_count)
+                .is_some_and(|first| {
+                    let labels = name.wire(first, zone_label);
+                    zone.wire
+                        .split_last()
+                        .is_some_and(|(_, wire)| wire == labels)
+                        && *self.datacenter_label != *labels
+                })
         })
     }
 
@@ -315,14 +320,14 @@ impl Settings {
 
     /// Returns the settings that determine the transferred zone's content, or `None` if transfer is
     /// disabled.
-    pub fn transferred(&self) -> Option<&Arc<zone::Settings>> {
-        self.transferred.as_ref()
+    pub fn transfer_settings(&self) -> Option<&Arc<zone::Settings>> {
+        self.transfer_settings.as_ref()
     }
 
     /// Returns the label of `name` at which its longest matching static zone starts.
-    pub(crate) fn slow_zone_label(&self, name: &Name) -> Option<usize> {
-        let mut labels = 0..=name.labels();
-        labels.find(|label| self.slow_zones.contains(name.suffix(*label)))
+    pub(crate) fn static_zone_label(&self, name: &Name) -> Option<usize> {
+        let mut labels = 0..=name.label_count();
+        labels.find(|label| self.static_zones.contains(name.suffix(*label)))
     }
 }
 
@@ -335,7 +340,7 @@ fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
 }
 
 /// Encodes a datacenter name as a label with its length byte.
-fn label(text: &str) -> Box<[u8]> {
+fn encode_label(text: &str) -> Box<[u8]> {
     let length = u8::try_from(text.len()).expect("a datacenter has at most 63 octets");
     let mut wire = vec![length];
     wire.extend_from_slice(text.as_bytes());
@@ -343,13 +348,13 @@ fn label(text: &str) -> Box<[u8]> {
 }
 
 fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>, SettingsError> {
-    let octets_max = NAME_OCTETS_MAX - ADDRESS_LABELS_OCTETS - datacenter_label.len();
+    let max_bytes = MAX_NAME_BYTES - ADDRESS_LABELS_BYTES - datacenter_label.len();
     let zone = |key: &'static str, text: &str| {
-        let wire = wire_from_text(text, octets_max)
+        let wire = wire_from_text(text, max_bytes)
             .map_err(|source| SettingsError::Domain { key, source })?;
         match wire.len() {
             1 => Err(SettingsError::Root { key }),
-            _ => Ok(Zone::of_catalog(wire, datacenter_label)),
+            _ => Ok(Zone::catalog(wire, datacenter_label)),
         }
     };
     let mut zones = vec![zone("domain", &options.domain)?];
@@ -371,7 +376,7 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
     let standard = ["in-addr.arpa.", "ip6.arpa.", "arpa."];
     let mut zones = Vec::new();
     for text in texts.iter().map(String::as_str).chain(standard) {
-        let wire = wire_from_text(text, NAME_OCTETS_MAX)
+        let wire = wire_from_text(text, MAX_NAME_BYTES)
             .map_err(|source| SettingsError::Domain { key, source })?;
         let within = text == "arpa."
             || wire.ends_with(b"\x07in-addr\x04arpa\0")
@@ -383,13 +388,13 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
         }
         zones.push(Zone::reverse(wire));
     }
-    zones.sort_by_key(|zone| std::cmp::Reverse(zone.labels));
+    zones.sort_by_key(|zone| std::cmp::Reverse(zone.label_count));
     Ok(zones)
 }
 
-fn slow_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
+fn parse_static_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
     let wire = |text: &String| {
-        wire_from_text(text, NAME_OCTETS_MAX).map_err(|source| SettingsError::Domain {
+        wire_from_text(text, MAX_NAME_BYTES).map_err(|source| SettingsError::Domain {
             key: "zones",
             source,
         })
@@ -400,12 +405,12 @@ fn slow_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
 /// Validates the durations and limits that this agent's answers share with a transferred zone.
 fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
     // Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
-    let [refresh, retry, expire] = if options.transfer.is_on() {
+    let [refresh, retry, expire] = if options.transfer.is_enabled() {
         [10, 5, 28 * 86_400]
     } else {
         [3_600, 600, 86_400]
     };
-    let timer = |key, time: Option<_>, usual| time.map_or(Ok(usual), |time| seconds(key, time));
+    let timer = |key, time: Option<_>, default| time.map_or(Ok(default), |time| seconds(key, time));
     let service_ttl = options.service_ttl.iter().map(|(key, ttl)| {
         let ttl = seconds(&format!("dns_config.service_ttl[{key:?}]"), *ttl)?;
         Ok((key.clone(), ttl))
@@ -419,13 +424,13 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
         node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
         service_ttl: service_ttl.collect::<Result<_, _>>()?,
         only_passing: options.only_passing,
-        records_max: options.transfer.records_max,
+        max_records: options.transfer.max_records_per_type,
     })
 }
 
 fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
     match u32::try_from(time.as_secs()) {
-        Ok(seconds) if time.as_secs() <= TTL_SECONDS_MAX => Ok(seconds),
+        Ok(seconds) if time.as_secs() <= MAX_TTL_SECONDS => Ok(seconds),
         _ => Err(SettingsError::Seconds {
             key: key.to_owned(),
             seconds: time.as_secs(),

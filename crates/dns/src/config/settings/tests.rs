@@ -7,41 +7,41 @@ fn options() -> Options {
 
 fn name(text: &str) -> Name {
     let mut name = Name::default();
-    name.read(&wire_from_text(text, 255).unwrap()).unwrap();
+    name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
     name
 }
 
 #[test]
-fn the_longest_service_ttl_prefix_wins_and_a_whole_name_wins_over_it() {
+fn exact_service_ttl_wins_over_longest_prefix() {
     let mut options = options();
     let ttl = |key: &str, seconds| (key.to_owned(), Duration::from_secs(seconds));
     options.service_ttl = [ttl("*", 5), ttl("web*", 23), ttl("Web", 31)].into();
     let settings = Settings::new(options).unwrap();
-    assert_eq!(settings.service_ttls.of(b"web"), 31);
-    assert_eq!(settings.service_ttls.of(b"web2"), 23);
-    assert_eq!(settings.service_ttls.of(b"we"), 5);
+    assert_eq!(settings.service_ttls.get(b"web"), 31);
+    assert_eq!(settings.service_ttls.get(b"web2"), 23);
+    assert_eq!(settings.service_ttls.get(b"we"), 5);
 }
 
 #[test]
-fn a_service_ttl_key_without_a_star_is_no_prefix() {
+fn service_ttl_key_without_star_is_not_a_prefix() {
     let mut options = options();
     options.service_ttl = [("web".to_owned(), Duration::from_secs(31))].into();
     let settings = Settings::new(options).unwrap();
-    assert_eq!(settings.service_ttls.of(b"web2"), 0);
+    assert_eq!(settings.service_ttls.get(b"web2"), 0);
 }
 
 #[test]
-fn the_longest_zone_is_a_names_home() {
+fn longest_zone_matches() {
     let mut options = options();
     options.alt_domain = Some("sub.consul".to_owned());
-    options.slow_zones = vec!["static.consul.".to_owned(), "10.in-addr.arpa".to_owned()];
+    options.static_zones = vec!["static.consul.".to_owned(), "10.in-addr.arpa".to_owned()];
     options.reverse_zones = vec!["168.192.in-addr.arpa.".to_owned()];
     let settings = Settings::new(options).unwrap();
-    let zone = |text: &str| match settings.home(&name(text)) {
-        Home::Catalog(zone) => format!("catalog {}", zone.labels),
-        Home::Reverse(zone) => format!("reverse {}", zone.labels),
-        Home::Slow => "slow".to_owned(),
-        Home::Outside => "outside".to_owned(),
+    let zone = |text: &str| match settings.match_zone(&name(text)) {
+        ZoneMatch::Catalog(zone) => format!("catalog {}", zone.label_count),
+        ZoneMatch::Reverse(zone) => format!("reverse {}", zone.label_count),
+        ZoneMatch::Static => "slow".to_owned(),
+        ZoneMatch::External => "outside".to_owned(),
     };
     assert_eq!(zone("web.service.CONSUL"), "catalog 1");
     assert_eq!(zone("web.service.sub.consul"), "catalog 2");
@@ -56,21 +56,27 @@ fn the_longest_zone_is_a_names_home() {
 }
 
 #[test]
-fn a_static_root_zone_takes_what_no_other_zone_covers() {
+fn static_root_zone_matches_names_outside_other_zones() {
     let mut options = options();
-    options.slow_zones = vec![".".to_owned()];
+    options.static_zones = vec![".".to_owned()];
     let settings = Settings::new(options).unwrap();
-    assert!(matches!(settings.home(&name("example.com")), Home::Slow));
-    assert!(matches!(settings.home(&name(".")), Home::Slow));
-    assert!(matches!(settings.home(&name("a.consul")), Home::Catalog(_)));
     assert!(matches!(
-        settings.home(&name("10.in-addr.arpa")),
-        Home::Reverse(_)
+        settings.match_zone(&name("example.com")),
+        ZoneMatch::Static
+    ));
+    assert!(matches!(settings.match_zone(&name(".")), ZoneMatch::Static));
+    assert!(matches!(
+        settings.match_zone(&name("a.consul")),
+        ZoneMatch::Catalog(_)
+    ));
+    assert!(matches!(
+        settings.match_zone(&name("10.in-addr.arpa")),
+        ZoneMatch::Reverse(_)
     ));
 }
 
 #[test]
-fn a_zone_that_leaves_no_room_for_an_address_is_refused() {
+fn zone_too_long_for_address_names_is_rejected() {
     let mut options = options();
     let label = "a".repeat(60);
     options.domain = [label.as_str(); 4].join(".");
@@ -89,34 +95,34 @@ fn a_zone_that_leaves_no_room_for_an_address_is_refused() {
 }
 
 #[test]
-fn numbers_out_of_range_are_refused_with_their_key() {
-    let refused = |change: fn(&mut Options)| {
+fn out_of_range_numbers_are_rejected_with_their_key() {
+    let error_for = |change: fn(&mut Options)| {
         let mut options = options();
         change(&mut options);
         Settings::new(options).unwrap_err().to_string()
     };
     assert_eq!(
-        refused(|options| options.udp_response_max = Some(511)),
+        error_for(|options| options.max_udp_size = Some(511)),
         "dns_config.udp_response_max is 511, 512 to 65000 are allowed"
     );
-    assert!(refused(|options| options.udp_answer_limit = 0).starts_with("dns_config.udp_answer"));
-    assert!(refused(|options| options.edns_size = 100).contains("EDNS"));
+    assert!(error_for(|options| options.udp_answer_limit = 0).starts_with("dns_config.udp_answer"));
+    assert!(error_for(|options| options.edns_size = 100).contains("EDNS"));
     assert_eq!(
-        refused(|options| options.node_ttl = Duration::from_secs(1 << 31)),
+        error_for(|options| options.node_ttl = Duration::from_secs(1 << 31)),
         "dns_config.node_ttl is 2147483648 s, at most 2147483647 s are allowed \
          (RFC 2181 section 8)"
     );
     assert!(
-        refused(|options| options.reverse_zones = vec!["example.com".to_owned()])
+        error_for(|options| options.reverse_zones = vec!["example.com".to_owned()])
             .contains("example.com")
     );
 }
 
 #[test]
-fn a_datacenter_named_like_the_zone_is_no_doubled_zone() {
-    let doubled = |settings: &Settings| settings.is_doubled(&name("web.consul.consul"), 2);
-    assert!(doubled(&Settings::new(options()).unwrap()));
+fn datacenter_named_like_the_zone_is_not_a_repeated_zone() {
+    let repeats = |settings: &Settings| settings.repeats_zone(&name("web.consul.consul"), 2);
+    assert!(repeats(&Settings::new(options()).unwrap()));
     let mut options = options();
     options.datacenter = "consul".parse().unwrap();
-    assert!(!doubled(&Settings::new(options).unwrap()));
+    assert!(!repeats(&Settings::new(options).unwrap()));
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use memmap2::MmapMut;
 
-use crate::server::socket::Local;
+use crate::server::socket::LocalAddress;
 
 /// Maximum number of datagrams per system call.
-pub(crate) const SLOTS: usize = 32;
+pub(crate) const BATCH_SIZE: usize = 32;
 
 /// Maximum size of a datagram, query or answer.
-pub(crate) const OCTETS_MAX: usize = 65_535;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535;
 
 /// Distance between slots. It is a few cache lines more than a power of two, so that the starts of
 /// the slots do not compete for the same cache sets.
@@ -21,21 +21,21 @@ const STRIDE: usize = 65_536 + 3 * 64;
 /// Whether to wait for the first datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Block until one arrives, for at most [`super::socket::WAIT_MAX`].
+    /// Block until one arrives, for at most [`super::socket::POLL_TIMEOUT`].
     First,
     /// Do not block.
     No,
 }
 
 /// Sends and receives batches on one socket.
-pub(crate) trait Link {
+pub(crate) trait BatchIo {
     /// Fills `batch` with the queued datagrams, oldest first.
     ///
     /// # Errors
     /// `WouldBlock` or `TimedOut` if nothing arrived. After any error the batch is empty.
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()>;
 
-    /// Sends every reply in `batch` and returns how many the kernel rejected. Their [`Slot::reply`]
+    /// Sends every reply in `batch` and returns how many the kernel rejected. Their [`Slot::reply_length`]
     /// is set to 0.
     fn send(&mut self, batch: &mut Batch) -> u64;
 }
@@ -46,11 +46,11 @@ pub(crate) struct Slot {
     /// Length of the query.
     pub(crate) length: usize,
     /// Length of the answer, or 0 if there is none.
-    pub(crate) reply: usize,
+    pub(crate) reply_length: usize,
     /// The client's address.
     pub(crate) source: SocketAddr,
     /// The destination address of the query, on a wildcard socket.
-    pub(crate) local: Option<Local>,
+    pub(crate) local: Option<LocalAddress>,
     /// When the kernel received it, since the epoch.
     pub(crate) received: Duration,
 }
@@ -60,15 +60,15 @@ pub(crate) struct Slot {
 #[derive(Debug)]
 pub(crate) struct Batch {
     /// Mapped rather than allocated, because the allocator might zero, and so touch, all 2 MiB.
-    octets: MmapMut,
-    slots: [Slot; SLOTS],
+    buffers: MmapMut,
+    slots: [Slot; BATCH_SIZE],
     filled: usize,
 }
 
 impl Slot {
     const EMPTY: Self = Self {
         length: 0,
-        reply: 0,
+        reply_length: 0,
         source: SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
         local: None,
         received: Duration::ZERO,
@@ -78,14 +78,15 @@ impl Slot {
 impl Batch {
     /// Creates an empty batch.
     pub(crate) fn new() -> Self {
-        let octets = MmapMut::map_anon(SLOTS * STRIDE).expect("memory for a batch is available");
+        let bytes =
+            MmapMut::map_anon(BATCH_SIZE * STRIDE).expect("memory for a batch is available");
         // One huge page would make the whole mapping resident. Kernels without huge pages reject
         // the advice.
         #[cfg(target_os = "linux")]
-        drop(octets.advise(memmap2::Advice::NoHugePage));
+        drop(bytes.advise(memmap2::Advice::NoHugePage));
         Self {
-            octets,
-            slots: [Slot::EMPTY; SLOTS],
+            buffers: bytes,
+            slots: [Slot::EMPTY; BATCH_SIZE],
             filled: 0,
         }
     }
@@ -97,7 +98,7 @@ impl Batch {
 
     /// Marks the first `filled` slots as holding datagrams.
     pub(crate) fn set_filled(&mut self, filled: usize) {
-        self.filled = filled.min(SLOTS);
+        self.filled = filled.min(BATCH_SIZE);
     }
 
     /// Returns the filled slots.
@@ -110,31 +111,33 @@ impl Batch {
         self.slots.get_mut(..self.filled).unwrap_or_default()
     }
 
-    /// Iterates mutably over the filled slots and their buffers, each [`OCTETS_MAX`] long.
-    pub(crate) fn each_mut(&mut self) -> impl Iterator<Item = (&mut Slot, &mut [u8])> {
-        let buffers = self.octets.chunks_exact_mut(STRIDE).map(cut_mut);
+    /// Iterates mutably over the filled slots and their buffers, each [`MAX_MESSAGE_BYTES`] long.
+    pub(crate) fn entries_mut(&mut self) -> impl Iterator<Item = (&mut Slot, &mut [u8])> {
+        let buffers = self.buffers.chunks_exact_mut(STRIDE).map(trim_padding_mut);
         self.slots.iter_mut().take(self.filled).zip(buffers)
     }
 
     /// Iterates over the filled slots and their buffers.
-    pub(crate) fn each(&self) -> impl Iterator<Item = (&Slot, &[u8])> {
-        let buffers = self.octets.chunks_exact(STRIDE).map(cut);
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&Slot, &[u8])> {
+        let buffers = self.buffers.chunks_exact(STRIDE).map(trim_padding);
         self.slots.iter().take(self.filled).zip(buffers)
     }
 
     /// Returns all slots and buffers, for a receive to fill.
-    pub(crate) fn parts_mut(&mut self) -> (&mut [Slot; SLOTS], impl Iterator<Item = &mut [u8]>) {
+    pub(crate) fn parts_mut(
+        &mut self,
+    ) -> (&mut [Slot; BATCH_SIZE], impl Iterator<Item = &mut [u8]>) {
         (
             &mut self.slots,
-            self.octets.chunks_exact_mut(STRIDE).map(cut_mut),
+            self.buffers.chunks_exact_mut(STRIDE).map(trim_padding_mut),
         )
     }
 }
 
-fn cut(chunk: &[u8]) -> &[u8] {
-    chunk.get(..OCTETS_MAX).unwrap_or_default()
+fn trim_padding(chunk: &[u8]) -> &[u8] {
+    chunk.get(..MAX_MESSAGE_BYTES).unwrap_or_default()
 }
 
-fn cut_mut(chunk: &mut [u8]) -> &mut [u8] {
-    chunk.get_mut(..OCTETS_MAX).unwrap_or_default()
+fn trim_padding_mut(chunk: &mut [u8]) -> &mut [u8] {
+    chunk.get_mut(..MAX_MESSAGE_BYTES).unwrap_or_default()
 }

@@ -9,10 +9,10 @@
 //! isolated late query is answered.
 
 pub(crate) mod batch;
+pub(crate) mod load_shed;
 #[cfg(target_os = "linux")]
-pub(crate) mod batched;
-pub(crate) mod plain;
-pub(crate) mod queue;
+pub(crate) mod mmsg;
+pub(crate) mod portable;
 
 use std::io;
 use std::os::fd::AsFd;
@@ -25,43 +25,43 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use herald_base::clock;
 
-use self::batch::{Batch, Link, Slot, Wait};
-use self::queue::Queue;
+use self::batch::{Batch, BatchIo, Slot, Wait};
+use self::load_shed::LoadShedder;
 use super::config::Config;
-use super::counters::{Count, Counters, Row};
-use super::slow::{Return, Slow};
-use super::socket::{Datagrams, WAIT_MAX};
-use crate::handler::{Handler, Handlers, ReceivedQuery, Reply, Transport};
-use crate::wire::question::HEADER_OCTETS;
+use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
+use super::slow_path::{ReplyTarget, SlowPath};
+use super::socket::{DnsSocket, POLL_TIMEOUT};
+use crate::handler::{Handler, HandlerFactory, ReceivedQuery, Reply, Transport};
+use crate::wire::question::HEADER_BYTES;
 
 /// Maximum number of batches read from one socket before serving the others and checking the stop
 /// signal.
-const TURN: usize = 16;
+const MAX_BATCHES_PER_POLL: usize = 16;
 
 /// Longest plausible wait. A query that seems older was stamped before a clock change.
-const WAIT_BELIEVED: Duration = Duration::from_secs(600);
+const MAX_PLAUSIBLE_WAIT: Duration = Duration::from_secs(600);
 
 /// A UDP worker before its thread starts.
 pub(crate) struct Worker<H> {
     /// Its index among the workers.
-    pub(crate) number: usize,
+    pub(crate) index: usize,
     /// Creates its handler.
-    pub(crate) handlers: Handlers<H>,
+    pub(crate) handler_factory: HandlerFactory<H>,
     /// One socket per address.
-    pub(crate) sockets: Vec<Arc<Datagrams>>,
+    pub(crate) sockets: Vec<Arc<DnsSocket>>,
     /// Takes the queries that memory cannot answer.
-    pub(crate) slow: Slow,
+    pub(crate) slow_path: SlowPath,
     /// The engine's metrics.
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) metrics: Arc<DnsMetrics>,
     /// Set when the worker should stop.
     pub(crate) stop: Arc<AtomicBool>,
 }
 
 /// A socket with the worker's I/O and load shedding state for it.
-struct Lane<L> {
-    socket: Arc<Datagrams>,
-    link: L,
-    queue: Queue,
+struct WorkerSocket<L> {
+    socket: Arc<DnsSocket>,
+    io: L,
+    shedder: LoadShedder,
 }
 
 /// Progress through a batch, which survives a handler panic.
@@ -74,15 +74,15 @@ struct Progress {
 }
 
 /// The state of a running worker.
-struct Desk<'a, H> {
-    handlers: Handlers<H>,
+struct WorkerLoop<'a, H> {
+    handler_factory: HandlerFactory<H>,
     handler: H,
-    slow: Slow,
-    row: &'a Row,
+    slow_path: SlowPath,
+    row: &'a MetricsRow,
 }
 
 impl<H: Handler> Worker<H> {
-    /// Answers queries until stopped, then drains the queued ones for at most [`WAIT_MAX`].
+    /// Answers queries until stopped, then drains the queued ones for at most [`POLL_TIMEOUT`].
     pub(crate) fn run(self, config: &Config) {
         // Only Linux has per-thread priorities.
         #[cfg(target_os = "linux")]
@@ -91,78 +91,83 @@ impl<H: Handler> Worker<H> {
         }
         #[cfg(target_os = "linux")]
         if config.batching {
-            return self.serve(config, self::batched::BatchSocket::new);
+            return self.serve(config, self::mmsg::MmsgSocket::new);
         }
-        self.serve(config, self::plain::Plain::new);
+        self.serve(config, self::portable::PortableSocket::new);
     }
 
-    fn serve<L: Link>(self, config: &Config, link: impl Fn(Arc<Datagrams>) -> L) {
-        let Some(row) = self.counters.worker(self.number) else {
+    fn serve<L: BatchIo>(self, config: &Config, make_io: impl Fn(Arc<DnsSocket>) -> L) {
+        let Some(row) = self.metrics.worker(self.index) else {
             return;
         };
-        let mut desk = Desk {
-            handler: (self.handlers)(),
-            handlers: self.handlers,
-            slow: self.slow,
+        let mut worker = WorkerLoop {
+            handler: (self.handler_factory)(),
+            handler_factory: self.handler_factory,
+            slow_path: self.slow_path,
             row,
         };
-        let lane = |socket: &Arc<Datagrams>| Lane {
-            link: link(Arc::clone(socket)),
-            queue: Queue::new(
+        let entry = |socket: &Arc<DnsSocket>| WorkerSocket {
+            io: make_io(Arc::clone(socket)),
+            shedder: LoadShedder::new(
                 config.queue_deadline,
                 config.queue_target,
-                config.receive_buffer_octets,
+                config.receive_buffer_bytes,
             ),
             socket: Arc::clone(socket),
         };
-        let mut lanes: Vec<Lane<L>> = self.sockets.iter().map(lane).collect();
+        let mut entries: Vec<WorkerSocket<L>> = self.sockets.iter().map(entry).collect();
         let mut batch = Batch::new();
         let fds = self.sockets.iter().map(|socket| socket.socket().as_fd());
         let mut ready: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        let limit = PollTimeout::try_from(WAIT_MAX).unwrap_or(PollTimeout::ZERO);
+        let poll_timeout = PollTimeout::try_from(POLL_TIMEOUT).unwrap_or(PollTimeout::ZERO);
         // A single socket can block in the receive itself.
-        let first = if lanes.len() == 1 {
+        let first = if entries.len() == 1 {
             Wait::First
         } else {
             Wait::No
         };
         while !self.stop.load(Ordering::Relaxed) {
             let mut idle = true;
-            for lane in &mut lanes {
-                idle &= desk.turn(lane, &mut batch, first) == 0;
+            for entry in &mut entries {
+                idle &= worker.poll_socket(entry, &mut batch, first) == 0;
             }
             if idle && first == Wait::No {
                 // An error only means that the wait ended early.
-                let _ = poll(&mut ready, limit);
+                let _ = poll(&mut ready, poll_timeout);
             }
         }
-        desk.drain(&mut lanes, &mut batch);
+        worker.drain(&mut entries, &mut batch);
     }
 }
 
-impl<H: Handler> Desk<'_, H> {
+impl<H: Handler> WorkerLoop<'_, H> {
     /// Serves one socket until it is empty or has had its share, and returns the number of batches.
-    fn turn<L: Link>(&mut self, lane: &mut Lane<L>, batch: &mut Batch, first: Wait) -> usize {
-        for done in 0..TURN {
-            match lane.link.receive(batch, first) {
-                Ok(()) => self.serve(lane, batch),
-                Err(error) if is_empty(&error) => return done,
+    fn poll_socket<L: BatchIo>(
+        &mut self,
+        entry: &mut WorkerSocket<L>,
+        batch: &mut Batch,
+        first: Wait,
+    ) -> usize {
+        for done in 0..MAX_BATCHES_PER_POLL {
+            match entry.io.receive(batch, first) {
+                Ok(()) => self.serve_batch(entry, batch),
+                Err(error) if is_no_data(&error) => return done,
                 Err(error) => {
                     // A bound UDP socket recovers from every known error, so back off and retry.
                     tracing::warn!(%error, "cannot receive DNS queries");
-                    std::thread::sleep(WAIT_MAX);
+                    std::thread::sleep(POLL_TIMEOUT);
                     return done;
                 }
             }
         }
-        TURN
+        MAX_BATCHES_PER_POLL
     }
 
-    fn drain<L: Link>(&mut self, lanes: &mut [Lane<L>], batch: &mut Batch) {
+    fn drain<L: BatchIo>(&mut self, entries: &mut [WorkerSocket<L>], batch: &mut Batch) {
         let start = clock::monotonic();
-        for lane in lanes {
-            while clock::monotonic() - start < WAIT_MAX {
-                if self.turn(lane, batch, Wait::No) == 0 {
+        for entry in entries {
+            while clock::monotonic() - start < POLL_TIMEOUT {
+                if self.poll_socket(entry, batch, Wait::No) == 0 {
                     break;
                 }
             }
@@ -170,26 +175,26 @@ impl<H: Handler> Desk<'_, H> {
     }
 
     /// Answers a received batch and sends the replies.
-    fn serve<L: Link>(&mut self, lane: &mut Lane<L>, batch: &mut Batch) {
+    fn serve_batch<L: BatchIo>(&mut self, entry: &mut WorkerSocket<L>, batch: &mut Batch) {
         let now = clock::since_epoch();
-        forgive(batch, now);
+        reset_implausible_timestamps(batch, now);
         let oldest = batch.slots().first().map_or(now, |slot| slot.received);
-        let verdict = lane.queue.observe(now, now.saturating_sub(oldest));
+        let decision = entry.shedder.observe(now, now.saturating_sub(oldest));
         self.row.batches.add(1);
-        self.row.received.add(count(batch.slots().len()));
-        let earliest = verdict.wait_max.map(|wait| now.saturating_sub(wait));
-        let shed = self.answer_batch(&lane.socket, batch, earliest.unwrap_or_default());
+        self.row.received.add(to_u64(batch.slots().len()));
+        let earliest = decision.max_wait.map(|wait| now.saturating_sub(wait));
+        let shed = self.answer_batch(&entry.socket, batch, earliest.unwrap_or_default());
         self.row.shed.add(shed);
         let end = clock::since_epoch();
-        self.row.refused.add(lane.link.send(batch));
-        for (slot, octets) in batch.each().filter(|(slot, _)| slot.reply > 0) {
+        self.row.send_errors.add(entry.io.send(batch));
+        for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
             self.row
-                .answer(octets, end.saturating_sub(slot.received), Count::add);
+                .record_answer(bytes, end.saturating_sub(slot.received), RowCounter::add);
         }
-        if let Some(octets) = verdict.resize
-            && let Err(error) = lane.socket.resize(octets)
+        if let Some(bytes) = decision.resize
+            && let Err(error) = entry.socket.set_receive_buffer(bytes)
         {
-            tracing::warn!(%error, octets, "cannot resize the queue of DNS queries");
+            tracing::warn!(%error, bytes, "cannot resize the queue of DNS queries");
         }
     }
 
@@ -199,14 +204,14 @@ impl<H: Handler> Desk<'_, H> {
     /// because the old one's state may be corrupt.
     fn answer_batch(
         &mut self,
-        socket: &Arc<Datagrams>,
+        socket: &Arc<DnsSocket>,
         batch: &mut Batch,
         earliest: Duration,
     ) -> u64 {
         let mut progress = Progress::default();
         loop {
             let answer = AssertUnwindSafe(|| {
-                self.answer_all(socket, batch, earliest, &mut progress);
+                self.answer_remaining(socket, batch, earliest, &mut progress);
             });
             if catch_unwind(answer).is_ok() {
                 return progress.shed;
@@ -214,70 +219,76 @@ impl<H: Handler> Desk<'_, H> {
             self.row.panics.add(1);
             self.row.dropped.add(1);
             tracing::error!("a DNS query was dropped: answering it panicked, which is a bug");
-            self.handler = (self.handlers)();
+            self.handler = (self.handler_factory)();
         }
     }
 
     /// Answers the slots that `progress` has not reached yet.
-    fn answer_all(
+    fn answer_remaining(
         &mut self,
-        socket: &Arc<Datagrams>,
+        socket: &Arc<DnsSocket>,
         batch: &mut Batch,
         earliest: Duration,
         progress: &mut Progress,
     ) {
-        for (slot, buffer) in batch.each_mut().skip(progress.done) {
+        for (slot, buffer) in batch.entries_mut().skip(progress.done) {
             // Advance first, so that a query that panics is not retried.
             progress.done += 1;
             if slot.received < earliest {
                 progress.shed += 1;
-            } else if slot.length < HEADER_OCTETS {
+            } else if slot.length < HEADER_BYTES {
                 self.row.dropped.add(1);
             } else {
-                slot.reply = self.answer(socket, slot, buffer);
+                slot.reply_length = self.answer(socket, slot, buffer);
             }
         }
     }
 
     /// Answers one query, and returns the number of bytes to send, or 0.
-    fn answer(&mut self, socket: &Arc<Datagrams>, slot: &Slot, buffer: &mut [u8]) -> usize {
+    fn answer(&mut self, socket: &Arc<DnsSocket>, slot: &Slot, buffer: &mut [u8]) -> usize {
         let received = ReceivedQuery {
             length: slot.length,
             transport: Transport::Udp,
             source: slot.source,
         };
         let reply = self.handler.handle(&received, buffer);
-        self.row.asked(self.handler.asked(), Count::add);
+        self.row
+            .record_query(self.handler.summary(), RowCounter::add);
         match reply {
-            Reply::Send(octets) => octets,
+            Reply::Send(bytes) => bytes,
             Reply::Drop => {
                 self.row.dropped.add(1);
                 0
             }
             Reply::Slow | Reply::Forward | Reply::Transfer | Reply::Alias { .. } => {
                 self.row.slow.add(1);
-                let to = || Return::Datagram(Arc::clone(socket), slot.local);
-                self.slow.hand_over(reply, &received, buffer, to)
+                let reply_target = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);
+                self.slow_path
+                    .submit(reply, &received, buffer, reply_target)
             }
         }
     }
 }
 
 /// Resets implausible timestamps to `now`. Costs a single check in the normal case.
-fn forgive(batch: &mut Batch, now: Duration) {
-    let is_false = |slot: &Slot| now.saturating_sub(slot.received) > WAIT_BELIEVED;
-    if batch.slots().first().is_some_and(is_false) {
-        for slot in batch.slots_mut().iter_mut().filter(|slot| is_false(slot)) {
+fn reset_implausible_timestamps(batch: &mut Batch, now: Duration) {
+    let is_implausible = |slot: &Slot| now.saturating_sub(slot.received) > MAX_PLAUSIBLE_WAIT;
+    if batch.slots().first().is_some_and(is_implausible) {
+        for slot in batch
+            .slots_mut()
+            .iter_mut()
+            .filter(|slot| is_implausible(slot))
+        {
             slot.received = now;
         }
     }
 }
 
-fn count(length: usize) -> u64 {
+fn to_u64(length: usize) -> u64 {
     u64::try_from(length).unwrap_or(u64::MAX)
 }
 
-fn is_empty(error: &io::Error) -> bool {
+fn is_no_data(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
     matches!(error.kind(), WouldBlock | TimedOut | Interrupted)
 }

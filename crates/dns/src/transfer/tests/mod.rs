@@ -19,13 +19,13 @@ use herald_types::{Address, Status};
 
 use super::*;
 use crate::Options;
-use crate::tests::world::{World, ask, tagged, tags};
+use crate::tests::fixture::{Fixture, add_tagged_address, new_query, tags};
 
 const SECONDARY: &str = "192.0.2.53:53";
 
 /// A server whose zone starts at serial 100.
 struct Server {
-    world: World,
+    fixture: Fixture,
     primary: Primary,
 }
 
@@ -33,14 +33,14 @@ struct Server {
 type Records = BTreeSet<String>;
 
 impl Server {
-    fn with(change: impl FnOnce(&mut Options)) -> Self {
-        let mut world = World::with(|options| {
+    fn with_options(change: impl FnOnce(&mut Options)) -> Self {
+        let mut fixture = Fixture::with_options(|options| {
             options.transfer.notify = vec![SECONDARY.parse().unwrap()];
             change(options);
         });
-        world.publish_zone(100);
-        let primary = Primary::new(world.sources.catalog.clone(), &Metrics::new());
-        Self { world, primary }
+        fixture.publish_zone(100);
+        let primary = Primary::new(fixture.sources.catalog.clone(), &Metrics::new());
+        Self { fixture, primary }
     }
 
     async fn exchange(
@@ -55,7 +55,7 @@ impl Server {
             transport,
             source: source.parse::<SocketAddr>().unwrap(),
         };
-        let settings = self.world.sources.settings.load_full();
+        let settings = self.fixture.sources.settings.load_full();
         let mut messages = self.primary.answer(&query, &received, settings).await;
         let mut all = Vec::new();
         while let Some(message) = messages.recv().await {
@@ -84,16 +84,16 @@ impl Server {
         (serial(first).unwrap(), zone)
     }
 
-    async fn below(&self, suffix: &str) -> Vec<String> {
+    async fn records_below(&self, suffix: &str) -> Vec<String> {
         let is_below = |it: &String| it.split(' ').next().unwrap().ends_with(suffix);
         self.zone().await.1.into_iter().filter(is_below).collect()
     }
 }
 
-fn request(asked: RecordType, held: Option<u32>) -> Message {
+fn request(query_type: RecordType, held: Option<u32>) -> Message {
     let zone: Name = "consul.".parse().unwrap();
     let mut message = Message::query();
-    message.add_query(Query::query(zone.clone(), asked));
+    message.add_query(Query::query(zone.clone(), query_type));
     message.add_authorities(held.map(|serial| {
         let soa = SOA::new(Name::root(), Name::root(), serial, 0, 0, 0, 0);
         Record::from_rdata(zone, 0, RData::SOA(soa))
@@ -113,7 +113,7 @@ fn serial(record: &Record) -> Option<u32> {
 }
 
 /// Makes one random change among a few nodes, services, addresses and tags.
-fn change(world: &mut World, random: &mut SmallRng) {
+fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
     let mut pick = |all: &[&'static str]| *all.choose(random).unwrap();
     let (node, id) = (
         pick(&["n1", "N2", "n.3"]),
@@ -130,7 +130,7 @@ fn change(world: &mut World, random: &mut SmallRng) {
     ]);
     let host = pick(&["10.0.0.1", "10.0.0.2", "fd00::2", "node.example"]);
     let chosen = [pick(&["v1", "V1", "tcp"]), pick(&["v2", "a.b", "*", "k=v"])];
-    if world
+    if fixture
         .sources
         .catalog
         .state()
@@ -138,29 +138,29 @@ fn change(world: &mut World, random: &mut SmallRng) {
         .node(&node.parse().unwrap())
         .is_none()
     {
-        world.node(node, host);
+        fixture.node(node, host);
     }
     let status = *[Status::Passing, Status::Warning, Status::Critical]
         .choose(random)
         .unwrap();
     match random.random_range(0..12) {
-        0 => _ = world.node(node, host),
-        1 => world.apply(vec![Operation::Deregister(Deregistration::Node(
+        0 => _ = fixture.node(node, host),
+        1 => fixture.apply(vec![Operation::Deregister(Deregistration::Node(
             node.parse().unwrap(),
         ))]),
-        2 => _ = world.remove(node, id),
-        3 => world.apply(vec![Operation::Doubt(
+        2 => _ = fixture.remove(node, id),
+        3 => fixture.apply(vec![Operation::SetUnreachable(
             node.parse().unwrap(),
             random.random(),
         )]),
-        4 => _ = world.check(node, "of-node", None, status),
+        4 => _ = fixture.check(node, "of-node", None, status),
         _ => {
             let (port, is_dual) = (random.random_range(80..82), random.random_ratio(1, 6));
-            world.instance(node, id, |service| {
+            fixture.instance(node, id, |service| {
                 (service.port, service.tags, service.weights.warning) = (port, tags(&chosen), 7);
                 service.address = Address::from_text(address);
                 if is_dual {
-                    tagged(service, "lan_ipv6", "fd00::6");
+                    add_tagged_address(service, "lan_ipv6", "fd00::6");
                 }
             });
         }
@@ -168,22 +168,22 @@ fn change(world: &mut World, random: &mut SmallRng) {
 }
 
 #[tokio::test]
-async fn the_zone_has_services_tags_nodes_and_targets() {
-    let mut server = Server::with(|options| {
+async fn zone_has_services_tags_nodes_and_targets() {
+    let mut server = Server::with_options(|options| {
         options.node_ttl = Duration::from_secs(9);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(3))].into();
     });
-    let world = server
-        .world
+    let fixture = server
+        .fixture
         .node("N1", "10.0.0.1")
         .instance("n1", "consul", |_| {});
-    world.instance("n1", "Web-1", |it| {
+    fixture.instance("n1", "Web-1", |it| {
         (it.address, it.tags) = (Address::from_text("10.1.0.1"), tags(&["V1"]));
     });
-    world.instance("n1", "web-2", |it| {
+    fixture.instance("n1", "web-2", |it| {
         it.address = Address::from_text("10.1.0.2");
     });
-    world.check("n1", "c", Some("web-2"), Status::Critical);
+    fixture.check("n1", "c", Some("web-2"), Status::Critical);
     let srv = "SRV 1 1 80 0a010001.addr.dc1.consul.";
     let mut expected = Records::from([
         "consul. NS ns.consul.".to_owned(),
@@ -232,12 +232,12 @@ async fn the_zone_has_services_tags_nodes_and_targets() {
 }
 
 #[tokio::test]
-async fn each_name_of_the_zone_has_what_herald_itself_answers() {
+async fn zone_matches_live_answers() {
     let mut compared = 0;
     for seed in 0..40 {
-        let mut server = Server::with(|options| options.only_passing = seed % 2 == 0);
+        let mut server = Server::with_options(|options| options.only_passing = seed % 2 == 0);
         let random = &mut SmallRng::seed_from_u64(seed);
-        (0..30).for_each(|_| change(&mut server.world, random));
+        (0..30).for_each(|_| apply_random_change(&mut server.fixture, random));
         let records = server.transfer(&request(RecordType::AXFR, None)).await;
         let by_name = records
             .iter()
@@ -252,23 +252,26 @@ async fn each_name_of_the_zone_has_what_herald_itself_answers() {
             let is_own = |it: &&Record| it.data.to_string().contains("web.service");
             let is_odd =
                 name.starts_with(['*', '_']) || ["consul.", "ns.consul."].contains(&&*name);
-            if has_alias || is_odd || records.iter().any(is_own) || points_to_itself(&server.world)
+            if has_alias
+                || is_odd
+                || records.iter().any(is_own)
+                || points_to_itself(&server.fixture)
             {
                 continue;
             }
-            for asked in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
+            for query_type in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
                 let data = |all: &mut dyn Iterator<Item = &Record>| -> Records {
-                    let all = all.filter(|it| it.record_type() == asked);
+                    let all = all.filter(|it| it.record_type() == query_type);
                     all.map(|it| it.data.to_string().to_lowercase()).collect()
                 };
                 let own = server
-                    .world
-                    .ask(&ask(&name.replace('\\', ""), &asked.to_string()).tcp());
-                let (theirs, ours) = (
+                    .fixture
+                    .send(&new_query(&name.replace('\\', ""), &query_type.to_string()).over_tcp());
+                let (transferred, answered) = (
                     data(&mut records.iter().copied()),
                     data(&mut own.message.answers.iter()),
                 );
-                assert_eq!(theirs, ours, "seed {seed}: {name} {asked}");
+                assert_eq!(transferred, answered, "seed {seed}: {name} {query_type}");
                 compared += 1;
             }
         }
@@ -278,24 +281,25 @@ async fn each_name_of_the_zone_has_what_herald_itself_answers() {
 
 /// Returns whether an instance of `web` has its own name as its address. Its live answer then
 /// depends on the query name.
-fn points_to_itself(world: &World) -> bool {
-    let state = world.sources.catalog.state();
+fn points_to_itself(fixture: &Fixture) -> bool {
+    let state = fixture.sources.catalog.state();
     let web = state.catalog.service(&"web".parse().unwrap());
     let mut instances = web.into_iter().flat_map(|it| it.instances());
     instances.any(|it| it.service.address.host() == Some("web.service.consul"))
 }
 
 #[tokio::test]
-async fn each_difference_turns_the_zone_of_its_serial_into_the_current_one() {
+async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
     let mut incremental = 0;
     for seed in 0..12 {
-        let mut server = Server::with(|options| {
+        let mut server = Server::with_options(|options| {
             options.only_passing = seed % 2 == 0;
-            options.transfer.records_max = [2, 100, 100][usize::try_from(seed).unwrap() % 3];
+            options.transfer.max_records_per_type =
+                [2, 100, 100][usize::try_from(seed).unwrap() % 3];
         });
         let (random, mut held) = (&mut SmallRng::seed_from_u64(seed), BTreeMap::new());
         for _ in 0..40 {
-            change(&mut server.world, random);
+            apply_random_change(&mut server.fixture, random);
             let (now, zone) = server.zone().await;
             assert_eq!(
                 *held.entry(now).or_insert(zone.clone()),
@@ -330,10 +334,10 @@ async fn each_difference_turns_the_zone_of_its_serial_into_the_current_one() {
 }
 
 #[tokio::test]
-async fn ixfr_gives_the_soa_alone_or_the_whole_zone_where_no_difference_will_do() {
-    let mut server = Server::with(|_| {});
+async fn ixfr_falls_back_to_soa_or_whole_zone() {
+    let mut server = Server::with_options(|_| {});
     server
-        .world
+        .fixture
         .node("n1", "10.0.0.1")
         .instance("n1", "web", |_| {})
         .remove("n1", "web");
@@ -366,19 +370,19 @@ async fn ixfr_gives_the_soa_alone_or_the_whole_zone_where_no_difference_will_do(
 }
 
 #[tokio::test]
-async fn a_name_has_at_most_100_records_of_a_type_whatever_the_order_of_registrations() {
+async fn record_limit_is_independent_of_registration_order() {
     let mut zones = Vec::new();
     for hosts in [(0..150).collect_vec(), (0..150).rev().collect()] {
-        let mut server = Server::with(|_| {});
-        server.world.node("n1", "10.0.0.1");
+        let mut server = Server::with_options(|_| {});
+        server.fixture.node("n1", "10.0.0.1");
         for host in hosts {
             let address = Address::from_text(&format!("10.1.0.{host}"));
             server
-                .world
+                .fixture
                 .instance("n1", &format!("web-{host}"), |it| it.address = address);
         }
-        assert_eq!(server.below("addr.dc1.consul.").await.len(), 100);
-        assert_eq!(server.primary.0.figures.left_out.get(), 50);
+        assert_eq!(server.records_below("addr.dc1.consul.").await.len(), 100);
+        assert_eq!(server.primary.0.metrics.omitted.get(), 50);
         zones.push(server.zone().await.1);
     }
     let sizes = zones[0]
@@ -392,10 +396,10 @@ async fn a_name_has_at_most_100_records_of_a_type_whatever_the_order_of_registra
 }
 
 #[tokio::test]
-async fn host_names_make_one_alias_and_no_name_makes_a_wildcard() {
-    let mut server = Server::with(|_| {});
-    let world = server
-        .world
+async fn host_names_yield_one_cname_and_no_wildcards() {
+    let mut server = Server::with_options(|_| {});
+    let fixture = server
+        .fixture
         .node("n1", "10.0.0.1")
         .node("*", "10.0.0.2")
         .instance("n1", "*", |_| {});
@@ -404,11 +408,11 @@ async fn host_names_make_one_alias_and_no_name_makes_a_wildcard() {
         ("db-2", "a.example"),
         ("own", "own.service.consul"),
     ] {
-        world.instance("n1", id, |it| {
+        fixture.instance("n1", id, |it| {
             (it.address, it.tags) = (Address::from_text(host), tags(&["*", "*.a"]));
         });
     }
-    let db = server.below("db.service.consul.").await;
+    let db = server.records_below("db.service.consul.").await;
     let expected = [
         "*._tcp.db.service.consul. SRV 1 1 80 a.example.",
         "*._tcp.db.service.consul. SRV 1 1 80 b.example.",

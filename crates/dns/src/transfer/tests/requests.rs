@@ -24,11 +24,11 @@ fn with_key(options: &mut Options) {
 }
 
 #[tokio::test]
-async fn strangers_and_wrong_signatures_get_no_record() {
+async fn unauthorized_clients_and_bad_signatures_get_no_records() {
     use ResponseCode::{NotAuth, Refused};
     use TsigError::{BadKey, BadSig, BadTime};
 
-    let (open, locked) = (Server::with(|_| {}), Server::with(with_key));
+    let (open, locked) = (Server::with_options(|_| {}), Server::with_options(with_key));
     let (herald, now) = (key("herald", SECRET), tsig::now());
     let (good, old) = (Some((&herald, now)), Some((&herald, now - 400)));
     let keys = [key("herald", b"another secret of 16"), key("other", SECRET)];
@@ -79,9 +79,9 @@ async fn strangers_and_wrong_signatures_get_no_record() {
 
 #[tokio::test]
 async fn each_message_of_a_long_transfer_is_signed() {
-    let mut server = Server::with(with_key);
+    let mut server = Server::with_options(with_key);
     for node in 0..1_000 {
-        server.world.node(&format!("node-{node}"), "10.0.0.1");
+        server.fixture.node(&format!("node-{node}"), "10.0.0.1");
     }
     for (asked, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
         let mut request = request(asked, None);
@@ -102,8 +102,8 @@ async fn each_message_of_a_long_transfer_is_signed() {
 }
 
 #[tokio::test]
-async fn a_malformed_request_gets_formerr() {
-    let server = Server::with(|_| {});
+async fn malformed_request_gets_formerr() {
+    let server = Server::with_options(|_| {});
     let mut with_bad_record = request(RecordType::IXFR, None);
     let data = RData::Unknown {
         code: RecordType::SOA,

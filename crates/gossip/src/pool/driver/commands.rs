@@ -4,33 +4,37 @@ use tokio::sync::oneshot::Sender;
 
 use herald_types::MemberStatus;
 
-use super::{Driver, OpenQuery, QUERIES_MAX, packet};
-use crate::pool::shared::{Command, QueryAnswers, RemoteState};
+use super::{Driver, MAX_QUERIES, OpenQuery, packet_input};
+use crate::pool::shared::{Command, QueryResponses, RemoteState};
 use crate::serf::{Input, Outcome, Query, Serf, SerfError};
-use crate::swim::InputError;
+use crate::swim::SwimError;
 use crate::wire::{Message, StreamMessage};
 
 impl Driver {
     /// Executes a command, even if its caller has given up. `Apply` and `Merge` publish the members
     /// before replying, so that the caller sees the change.
-    pub(super) fn command(&mut self, protocol: &mut Serf, command: Command) {
+    pub(super) fn handle_command(&mut self, protocol: &mut Serf, command: Command) {
         match command {
             Command::Feed(input) => drop(self.feed(protocol, input)),
             Command::Apply(input, reply) => {
-                let changes_members = !matches!(input, Input::Fire { .. });
+                let changes_members = !matches!(input, Input::FireEvent { .. });
                 let outcome = self.feed(protocol, input);
                 if changes_members {
                     self.publish(protocol);
                 }
                 let _ = reply.send(outcome);
             }
-            Command::State { join, offer, reply } => drop(reply.send(state(protocol, join, offer))),
-            Command::Merge(theirs, reply) => drop(reply.send(self.merge(protocol, &theirs))),
-            Command::Answer(theirs, reply) => self.answer(protocol, &theirs, reply),
+            Command::LocalState { join, offer, reply } => {
+                drop(reply.send(encode_local_state(protocol, join, offer)))
+            }
+            Command::Merge(remote_state, reply) => {
+                drop(reply.send(self.merge(protocol, &remote_state)))
+            }
+            Command::Respond(remote_state, reply) => self.respond(protocol, &remote_state, reply),
             Command::User(from, content) => {
-                if let Ok(StreamMessage::User(octets)) = StreamMessage::decode(&content) {
+                if let Ok(StreamMessage::User(bytes)) = StreamMessage::decode(&content) {
                     // A rejected message has no effect.
-                    let _ = self.feed(protocol, packet(from, Message::User(octets)));
+                    let _ = self.feed(protocol, packet_input(from, Message::User(bytes)));
                 }
             }
             Command::Leave(reply) => self.leave(protocol, reply),
@@ -39,31 +43,34 @@ impl Driver {
     }
 
     /// Merges the response to a push/pull that this node started.
-    fn merge(&mut self, protocol: &mut Serf, theirs: &RemoteState) -> Result<(), String> {
-        let merged = self.feed(protocol, theirs.input(theirs.decode()?));
+    fn merge(&mut self, protocol: &mut Serf, remote_state: &RemoteState) -> Result<(), String> {
+        let merged = self.feed(protocol, remote_state.merge_input(remote_state.decode()?));
         self.publish(protocol);
         merged.map(drop).map_err(|error| error.to_string())
     }
 
     /// Responds to a peer's push/pull and merges its state. A peer that may not join gets the
     /// reason instead of the members, which it would otherwise add to its own pool.
-    fn answer(&mut self, protocol: &mut Serf, theirs: &RemoteState, reply: Sender<Vec<u8>>) {
-        let Ok(remote) = theirs.decode() else {
+    fn respond(&mut self, protocol: &mut Serf, remote_state: &RemoteState, reply: Sender<Vec<u8>>) {
+        let Ok(remote) = remote_state.decode() else {
             return;
         };
-        let answer = match protocol.validate_exchange(&remote) {
-            Err(SerfError::Exchange(InputError::Refused(refusal))) => {
-                self.shared.counts.refused();
-                StreamMessage::Error(&refusal.to_string()).to_octets()
+        let response = match protocol.validate_push_pull(&remote) {
+            Err(SerfError::Exchange(SwimError::Rejected(rejection))) => {
+                self.shared.metrics.record_rejected();
+                StreamMessage::Error(&rejection.to_string()).to_bytes()
             }
             // A version mismatch needs no error: the peer sees it in the state.
-            Ok(()) | Err(_) => state(protocol, remote.join, true),
+            Ok(()) | Err(_) => encode_local_state(protocol, remote.join, true),
         };
-        let _ = reply.send(answer);
-        if let Err(error) = self.feed(protocol, theirs.input(remote)) {
+        let _ = reply.send(response);
+        if let Err(error) = self.feed(protocol, remote_state.merge_input(remote)) {
             let pool = self.shared.scope.as_str();
-            let from = theirs.from;
-            if self.told.tells(self.shared.now(), &from.ip().to_string()) {
+            let from = remote_state.from;
+            if self
+                .log_throttle
+                .should_log(self.shared.now(), &from.ip().to_string())
+            {
                 tracing::warn!(pool, "rejected the state of {from}: {error}");
             }
         }
@@ -71,9 +78,9 @@ impl Driver {
 
     fn leave(&mut self, protocol: &mut Serf, reply: Sender<()>) {
         // Several callers may ask to leave. They all wait for the same leave.
-        let first = self.leaves.is_empty();
-        self.leaves.retain(|leave| !leave.is_closed());
-        self.leaves.push(reply);
+        let first = self.leave_waiters.is_empty();
+        self.leave_waiters.retain(|leave| !leave.is_closed());
+        self.leave_waiters.push(reply);
         if first {
             let _ = self.feed(protocol, Input::Leave);
             self.publish(protocol);
@@ -84,38 +91,38 @@ impl Driver {
         &mut self,
         protocol: &mut Serf,
         query: Query,
-        reply: Sender<Result<QueryAnswers, SerfError>>,
+        reply: Sender<Result<QueryResponses, SerfError>>,
     ) {
-        self.queries.retain(|_, waiting| !waiting.reply.is_closed());
-        if self.queries.len() >= QUERIES_MAX {
-            let limit = QUERIES_MAX;
-            let _ = reply.send(Err(SerfError::Queries { limit }));
+        self.queries.retain(|_, open| !open.reply.is_closed());
+        if self.queries.len() >= MAX_QUERIES {
+            let limit = MAX_QUERIES;
+            let _ = reply.send(Err(SerfError::TooManyQueries { limit }));
             return;
         }
         let members = protocol.members();
         let alive = members
             .iter()
             .filter(|member| member.status == MemberStatus::Alive);
-        let asked = QueryAnswers {
+        let collected = QueryResponses {
             members: alive.count(),
-            answers: Vec::new(),
+            responses: Vec::new(),
         };
         // This input may already produce the local node's response, so register the query before
         // dispatching the notices.
         let now = self.shared.now();
         match protocol.handle(now, Input::Query(query), &mut self.actions) {
-            Ok(Outcome::Asked(id)) => {
-                self.queries.insert(id, OpenQuery { asked, reply });
+            Ok(Outcome::QuerySent(id)) => {
+                self.queries.insert(id, OpenQuery { collected, reply });
             }
-            Ok(_) => drop(reply.send(Ok(asked))),
+            Ok(_) => drop(reply.send(Ok(collected))),
             Err(error) => drop(reply.send(Err(error))),
         }
-        self.carry_out(protocol);
+        self.execute_actions(protocol);
     }
 }
 
-fn state(protocol: &mut Serf, join: bool, offer: bool) -> Vec<u8> {
+fn encode_local_state(protocol: &mut Serf, join: bool, offer: bool) -> Vec<u8> {
     let mut content = Vec::new();
-    protocol.write_exchange(join, offer, &mut content);
+    protocol.write_push_pull(join, offer, &mut content);
     content
 }

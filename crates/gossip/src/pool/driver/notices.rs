@@ -4,48 +4,48 @@ use herald_types::Member;
 
 use super::Driver;
 use crate::pool::keys;
-use crate::serf::{Change, Input, KeyOperation, Notice, QueryId, Serf};
+use crate::serf::{Input, KeyOperation, MemberChange, Notice, QueryId, Serf};
 use crate::swim::Name;
 
 impl Driver {
     /// Dispatches one notice.
-    pub(super) fn notice(&mut self, protocol: &mut Serf, notice: Notice) {
+    pub(super) fn handle_notice(&mut self, protocol: &mut Serf, notice: Notice) {
         let pool = self.shared.scope.as_str();
         match notice {
             Notice::Member(change, member) => {
-                tell_of_member(pool, change, &member);
-                self.save(change, &member);
+                log_member_change(pool, change, &member);
+                self.save_wan_member(change, &member);
             }
             // There may be no subscriber.
             Notice::Event(event) => drop(self.shared.events.send(event)),
-            Notice::Verdict(verdict) => drop(self.shared.verdicts.send(verdict)),
-            Notice::Keys {
-                by,
+            Notice::Reachability(result) => drop(self.shared.reachability.send(result)),
+            Notice::KeyRequest {
+                sender,
                 query,
                 operation,
             } => {
-                tell_of_key_operation(pool, &by, &operation);
+                log_key_operation(pool, &sender, &operation);
                 if self.keys.try_send((query, operation)).is_err() {
-                    let answer = keys::failed(keys::BUSY);
-                    let input = Input::AnswerKeys { query, answer };
+                    let response = keys::failure_response(keys::BUSY);
+                    let input = Input::RespondToKeyQuery { query, response };
                     let now = self.shared.now();
                     let _ = protocol.handle(now, input, &mut self.actions);
                 }
             }
-            Notice::Answer {
+            Notice::QueryResponse {
                 query,
                 from,
                 payload,
-            } => self.answered(query, from, payload),
-            Notice::QueryOver(query) => self.query_over(query),
+            } => self.on_query_response(query, from, payload),
+            Notice::QueryFinished(query) => self.finish_query(query),
             Notice::LeftPool => self.left = true,
-            Notice::Refused {
+            Notice::Rejected {
                 node,
                 address,
                 reason,
             } => {
-                self.shared.counts.refused();
-                if self.told.tells(self.shared.now(), &node) {
+                self.shared.metrics.record_rejected();
+                if self.log_throttle.should_log(self.shared.now(), &node) {
                     tracing::warn!(pool, "rejected {node} at {address}: {reason}");
                 }
             }
@@ -56,43 +56,43 @@ impl Driver {
                      another name"
                 );
             }
-            Notice::Remember(memory) => {
+            Notice::Persist(record) => {
                 if let Some(snapshot) = &self.snapshot {
-                    snapshot.remember(memory);
+                    snapshot.record(record);
                 }
             }
         }
     }
 
-    fn answered(&mut self, query: QueryId, from: Name, payload: Option<Vec<u8>>) {
-        let Some(waiting) = self.queries.get_mut(&query) else {
+    fn on_query_response(&mut self, query: QueryId, from: Name, payload: Option<Vec<u8>>) {
+        let Some(open) = self.queries.get_mut(&query) else {
             return;
         };
         // A bare acknowledgement does not count as a response.
         let Some(payload) = payload else { return };
-        waiting.asked.answers.push((from, payload));
-        if waiting.asked.answers.len() >= waiting.asked.members {
-            self.query_over(query);
+        open.collected.responses.push((from, payload));
+        if open.collected.responses.len() >= open.collected.members {
+            self.finish_query(query);
         }
     }
 
     /// Completes a query that has timed out or has all its responses.
-    fn query_over(&mut self, query: QueryId) {
-        if let Some(waiting) = self.queries.remove(&query) {
-            let _ = waiting.reply.send(Ok(waiting.asked));
+    fn finish_query(&mut self, query: QueryId) {
+        if let Some(open) = self.queries.remove(&query) {
+            let _ = open.reply.send(Ok(open.collected));
         }
     }
 }
 
-fn tell_of_member(pool: &str, change: Change, member: &Member) {
+fn log_member_change(pool: &str, change: MemberChange, member: &Member) {
     let (name, address, port) = (&member.name, member.address, member.port);
     tracing::info!(pool, "member {change}: {name} {address}:{port}");
 }
 
 /// Logs a keyring request. Lists are logged at debug level, because they change nothing and
 /// monitoring repeats them.
-fn tell_of_key_operation(pool: &str, by: &str, operation: &KeyOperation) {
-    let what = match operation {
+fn log_key_operation(pool: &str, by: &str, operation: &KeyOperation) {
+    let action = match operation {
         KeyOperation::Install(_) => "install a key",
         KeyOperation::Use(_) => "use another key",
         KeyOperation::Remove(_) => "remove a key",
@@ -101,5 +101,5 @@ fn tell_of_key_operation(pool: &str, by: &str, operation: &KeyOperation) {
             return;
         }
     };
-    tracing::info!(pool, by, "asked to {what}");
+    tracing::info!(pool, by, "asked to {action}");
 }

@@ -1,10 +1,10 @@
 //! Tests of the serf layer: in isolation on a virtual clock, against messages captured from real
 //! agents, and with several nodes connected in memory.
 
+mod messaging;
 mod pools;
 mod properties;
 mod statuses;
-mod talk;
 mod vectors;
 
 use std::net::SocketAddr;
@@ -12,17 +12,17 @@ use std::sync::Arc;
 
 use herald_types::MemberStatus;
 
-use super::layer::Layer;
+use super::layer::SerfLayer;
 use super::message::{self, Message, USER};
-use super::{Change, Config, LamportTime, Notice, SavedState, Tags, meta};
+use super::{LamportTime, MemberChange, Notice, SavedState, SerfConfig, Tags, meta};
 use crate::actions::{Actions, Time};
-use crate::admission::Open;
-use crate::swim::{self, Delegate, Event, Node, Room};
+use crate::admission::AdmitAll;
+use crate::swim::{self, Delegate, Event, Node, PacketBudget};
 use crate::wire::Versions;
 
 /// A serf layer without SWIM, on a virtual clock.
-struct Bench {
-    layer: Layer,
+struct Harness {
+    layer: SerfLayer,
     now: Time,
     actions: Actions,
 }
@@ -48,19 +48,19 @@ fn tags(pairs: &[(&str, &str)]) -> Tags {
         .collect()
 }
 
-impl Bench {
+impl Harness {
     /// Creates the node `own` at address 1.
     fn new() -> Self {
-        Self::remembering(&SavedState::default())
+        Self::with_saved_state(&SavedState::default())
     }
 
-    fn remembering(remembered: &SavedState) -> Self {
-        let layer = Layer::new(
-            Config::default(),
-            &swim::Config::lan(),
+    fn with_saved_state(saved_state: &SavedState) -> Self {
+        let layer = SerfLayer::new(
+            SerfConfig::default(),
+            &swim::SwimConfig::lan(),
             &node("own", 1),
-            Arc::new(Open),
-            remembered,
+            Arc::new(AdmitAll),
+            saved_state,
             7,
             Time::ZERO,
         );
@@ -72,7 +72,7 @@ impl Bench {
     }
 
     fn event(&mut self, event: Event<'_>) {
-        self.layer.event(self.now, event, &mut self.actions);
+        self.layer.on_event(self.now, event, &mut self.actions);
     }
 
     fn join(&mut self, name: &str, number: u8) {
@@ -84,14 +84,14 @@ impl Bench {
     }
 
     fn receive(&mut self, message: &Message<'_>) {
-        let mut octets = Vec::new();
-        message.encode(&mut octets);
-        self.receive_octets(&octets);
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        self.receive_bytes(&bytes);
     }
 
-    fn receive_octets(&mut self, octets: &[u8]) {
+    fn receive_bytes(&mut self, bytes: &[u8]) {
         let from = address(9);
-        self.event(Event::User { from, octets });
+        self.event(Event::User { from, bytes });
     }
 
     fn leave_intent(&mut self, node: &str, time: LamportTime, prune: bool) {
@@ -108,7 +108,7 @@ impl Bench {
     }
 
     /// Takes the member changes reported since the last call.
-    fn changes(&mut self) -> Vec<(Change, String)> {
+    fn changes(&mut self) -> Vec<(MemberChange, String)> {
         self.take_notices()
             .into_iter()
             .filter_map(|notice| match notice {
@@ -138,22 +138,22 @@ impl Bench {
     /// Takes one packet's worth of broadcasts, with a retransmit limit of one and without
     /// memberlist's type byte.
     fn take_broadcasts(&mut self) -> Vec<Vec<u8>> {
-        let (mut octets, mut lengths) = (Vec::new(), Vec::new());
-        let mut room = Room::new(1_400, 0, &mut octets, &mut lengths);
-        self.layer.ride_along(&mut room, 1);
-        let mut rest = octets.as_slice();
+        let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
+        let mut budget = PacketBudget::new(1_400, 0, &mut bytes, &mut lengths);
+        self.layer.piggyback(&mut budget, 1);
+        let mut rest = bytes.as_slice();
         let mut broadcasts = Vec::new();
         for length in lengths {
-            let (broadcast, behind) = rest.split_at(length.into());
+            let (broadcast, tail) = rest.split_at(length.into());
             assert_eq!(broadcast[0], USER);
             broadcasts.push(broadcast[1..].to_vec());
-            rest = behind;
+            rest = tail;
         }
         broadcasts
     }
 
     /// Advances the clock and runs the timers that are due.
-    fn pass(&mut self, time: Time) {
+    fn advance(&mut self, time: Time) {
         self.now += time;
         self.layer.tick(self.now, &mut self.actions);
     }

@@ -4,22 +4,23 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::*;
-use crate::actions::Request;
-use crate::serf::layer::Leave;
+use crate::actions::StreamRequest;
+use crate::serf::layer::LeaveState;
 use crate::serf::{
-    Input, KeyAnswer, KeyOperation, Memory, Outcome, Own, Query, QueryId, Serf, SerfError,
+    Input, KeyOperation, KeyResponse, LocalNode, Outcome, Query, QueryId, Serf, SerfError,
+    SnapshotRecord,
 };
 use crate::wire::{Message as Packet, StreamMessage};
 
 impl Serf {
     /// Whether the leave has completed and [`Notice::LeftPool`] was emitted.
     fn has_left(&self) -> bool {
-        matches!(self.layer.leave, Leave::Done)
+        matches!(self.layer.leave, LeaveState::Done)
     }
 }
 
 /// A packet in flight.
-struct Sent {
+struct InFlight {
     from: SocketAddr,
     to: SocketAddr,
     payload: Vec<u8>,
@@ -29,9 +30,9 @@ struct Sent {
 struct Network {
     now: Time,
     nodes: BTreeMap<SocketAddr, Serf>,
-    cut_off: Vec<SocketAddr>,
+    partitioned: Vec<SocketAddr>,
     notices: BTreeMap<SocketAddr, Vec<Notice>>,
-    sent: VecDeque<Sent>,
+    in_flight: VecDeque<InFlight>,
 }
 
 fn name(number: u8) -> String {
@@ -43,14 +44,14 @@ impl Network {
         Self {
             now: Time::ZERO,
             nodes: BTreeMap::new(),
-            cut_off: Vec::new(),
+            partitioned: Vec::new(),
             notices: BTreeMap::new(),
-            sent: VecDeque::new(),
+            in_flight: VecDeque::new(),
         }
     }
 
     /// Starts nodes 1 to `count` and joins them all to the first.
-    fn of(count: u8) -> Self {
+    fn with_nodes(count: u8) -> Self {
         let mut network = Self::new();
         for number in 1..=count {
             network.start(number);
@@ -58,31 +59,39 @@ impl Network {
                 network.exchange(address(number), address(1), true);
             }
         }
-        network.pass(Duration::from_secs(5));
+        network.advance(Duration::from_secs(5));
         network.notices.clear();
         network
     }
 
     fn start(&mut self, number: u8) {
-        let config = Config {
+        let config = SerfConfig {
             reconnect_timeout: Duration::from_secs(600),
             tombstone_timeout: Duration::from_secs(300),
-            ..Config::default()
+            ..SerfConfig::default()
         };
-        let own = Own {
+        let own = LocalNode {
             name: name(number).into(),
             address: address(number),
             tags: tags(&[("role", "web"), ("number", &number.to_string())]),
         };
         let (seed, now) = (u64::from(number), self.now);
-        let swim = swim::Config::lan();
-        let remembered = SavedState::default();
-        let node = Serf::new(config, swim, own, Arc::new(Open), &remembered, seed, now);
+        let swim = swim::SwimConfig::lan();
+        let saved_state = SavedState::default();
+        let node = Serf::new(
+            config,
+            swim,
+            own,
+            Arc::new(AdmitAll),
+            &saved_state,
+            seed,
+            now,
+        );
         self.nodes.insert(address(number), node.unwrap());
     }
 
     /// Feeds one input to a node, then runs its actions and everything they cause.
-    fn give(&mut self, number: u8, input: Input<'_>) -> Result<Outcome, SerfError> {
+    fn feed(&mut self, number: u8, input: Input<'_>) -> Result<Outcome, SerfError> {
         let outcome = self.handle(address(number), input);
         self.deliver();
         outcome
@@ -94,7 +103,7 @@ impl Network {
         let outcome = node.handle(self.now, input, &mut actions);
         for (to, _, payload) in actions.packets() {
             let payload = payload.to_vec();
-            self.sent.push_back(Sent {
+            self.in_flight.push_back(InFlight {
                 from: at,
                 to,
                 payload,
@@ -103,23 +112,25 @@ impl Network {
         self.notices.entry(at).or_default().extend(actions.notices);
         for request in actions.requests {
             match request {
-                Request::Ping { to, sequence, .. } if self.reaches(at, to) => {
+                StreamRequest::Ping { to, sequence, .. } if self.reaches(at, to) => {
                     self.handle(at, Input::Swim(swim::Input::StreamAck { sequence }))
                         .unwrap();
                 }
-                Request::Ping { .. } => {}
-                Request::Exchange { to, join } => self.exchange(at, to, join),
+                StreamRequest::Ping { .. } => {}
+                StreamRequest::PushPull { to, join } => self.exchange(at, to, join),
             }
         }
         outcome
     }
 
     fn reaches(&self, from: SocketAddr, to: SocketAddr) -> bool {
-        self.nodes.contains_key(&to) && !self.cut_off.contains(&from) && !self.cut_off.contains(&to)
+        self.nodes.contains_key(&to)
+            && !self.partitioned.contains(&from)
+            && !self.partitioned.contains(&to)
     }
 
     fn deliver(&mut self) {
-        while let Some(sent) = self.sent.pop_front() {
+        while let Some(sent) = self.in_flight.pop_front() {
             if !self.reaches(sent.from, sent.to) {
                 continue;
             }
@@ -138,17 +149,17 @@ impl Network {
             return;
         }
         let mut written = |at| {
-            let mut octets = Vec::new();
+            let mut bytes = Vec::new();
             let node: &mut Serf = self.nodes.get_mut(at).unwrap();
-            node.write_exchange(join, true, &mut octets);
-            octets
+            node.write_push_pull(join, true, &mut bytes);
+            bytes
         };
-        let (asks, answers) = (written(&from), written(&to));
-        for (at, other, octets) in [(to, from, asks), (from, to, answers)] {
-            let Ok(StreamMessage::PushPull(remote)) = StreamMessage::decode(&octets) else {
-                panic!("{octets:?}");
+        let (request, responses) = (written(&from), written(&to));
+        for (at, other, bytes) in [(to, from, request), (from, to, responses)] {
+            let Ok(StreamMessage::PushPull(remote)) = StreamMessage::decode(&bytes) else {
+                panic!("{bytes:?}");
             };
-            let input = Input::Exchanged {
+            let input = Input::PushPull {
                 from: other,
                 remote,
                 ignore_old: false,
@@ -159,7 +170,7 @@ impl Network {
     }
 
     /// Advances the clock from one deadline to the next.
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
             let next = (self.nodes.iter())
@@ -182,7 +193,7 @@ impl Network {
     }
 
     /// Returns the status of node `of` as seen by every other node.
-    fn seen(&self, of: u8) -> Vec<Option<MemberStatus>> {
+    fn statuses_of(&self, of: u8) -> Vec<Option<MemberStatus>> {
         (self.nodes.keys())
             .filter(|at| **at != address(of))
             .map(|at| {
@@ -204,7 +215,7 @@ impl Network {
         self.notices.remove(&address(at)).unwrap_or_default()
     }
 
-    fn changes(&mut self, at: u8) -> Vec<(Change, String)> {
+    fn changes(&mut self, at: u8) -> Vec<(MemberChange, String)> {
         (self.notices(at).into_iter())
             .filter_map(|notice| match notice {
                 Notice::Member(change, member) => Some((change, member.name)),
@@ -223,8 +234,8 @@ fn parts(payload: &[u8]) -> Vec<&[u8]> {
     (lengths.chunks(2))
         .map(|length| {
             let length = u16::from_be_bytes([length[0], length[1]]);
-            let (part, behind) = rest.split_at(length.into());
-            rest = behind;
+            let (part, tail) = rest.split_at(length.into());
+            rest = tail;
             part
         })
         .collect()
@@ -232,7 +243,7 @@ fn parts(payload: &[u8]) -> Vec<&[u8]> {
 
 #[test]
 fn nodes_that_join_see_each_other_with_their_tags() {
-    let network = Network::of(5);
+    let network = Network::with_nodes(5);
     for node in network.nodes.values() {
         let members = node.members();
         let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
@@ -246,60 +257,60 @@ fn nodes_that_join_see_each_other_with_their_tags() {
 }
 
 #[test]
-fn other_tags_get_around() {
-    let mut network = Network::of(3);
+fn tag_changes_propagate() {
+    let mut network = Network::with_nodes(3);
     let tags = tags(&[("role", "db")]);
-    network.give(2, Input::SetTags(tags.clone())).unwrap();
-    network.pass(Duration::from_secs(2));
+    network.feed(2, Input::SetTags(tags.clone())).unwrap();
+    network.advance(Duration::from_secs(2));
     for number in 1..=3 {
-        assert_eq!(network.changes(number), [(Change::Updated, name(2))]);
+        assert_eq!(network.changes(number), [(MemberChange::Updated, name(2))]);
         let members = network.nodes[&address(number)].members();
         assert_eq!(*members[1].tags, tags);
     }
     let long = self::tags(&[("k", &"v".repeat(600))]);
-    let refused = network.give(2, Input::SetTags(long));
-    assert_eq!(refused, Err(SerfError::Tags { octets: 607 }));
+    let result = network.feed(2, Input::SetTags(long));
+    assert_eq!(result, Err(SerfError::TagsTooLarge { bytes: 607 }));
 }
 
 #[test]
-fn an_event_is_told_to_everybody_once() {
-    let mut network = Network::of(5);
-    let fire = Input::Fire {
+fn event_is_delivered_once_to_every_member() {
+    let mut network = Network::with_nodes(5);
+    let fire = Input::FireEvent {
         name: "deploy".into(),
         payload: b"v2".into(),
         coalesce: false,
     };
-    let fired = network.give(3, fire).unwrap();
+    let fired = network.feed(3, fire).unwrap();
     // Push/pulls carry it too.
-    network.pass(Duration::from_secs(90));
+    network.advance(Duration::from_secs(90));
     for number in 1..=5 {
-        let told: Vec<_> = (network.notices(number).into_iter())
+        let events: Vec<_> = (network.notices(number).into_iter())
             .filter_map(|notice| match notice {
                 Notice::Event(event) => Some(event),
                 _ => None,
             })
             .collect();
-        assert_eq!(told.len(), 1, "n{number}");
-        assert_eq!(fired, Outcome::Fired(told[0].time));
+        assert_eq!(events.len(), 1, "n{number}");
+        assert_eq!(fired, Outcome::EventFired(events[0].time));
         assert_eq!(
-            (told[0].name.as_str(), told[0].payload.as_slice()),
+            (events[0].name.as_str(), events[0].payload.as_slice()),
             ("deploy", b"v2".as_slice())
         );
     }
     // A node that joins later learns of it through the push/pull.
     network.start(6);
     network.exchange(address(6), address(1), true);
-    let heard = network.notices(6);
+    let notices = network.notices(6);
     assert!(
-        heard
+        notices
             .iter()
             .any(|notice| matches!(notice, Notice::Event(_))),
-        "{heard:?}"
+        "{notices:?}"
     );
 }
 
 /// Responds to the keyring query on every node that received one.
-fn answer_key_queries(network: &mut Network) {
+fn respond_to_key_queries(network: &mut Network) {
     for number in 1..=5 {
         for notice in network
             .notices
@@ -307,14 +318,14 @@ fn answer_key_queries(network: &mut Network) {
             .cloned()
             .unwrap_or_default()
         {
-            if let Notice::Keys { query, .. } = notice {
-                let answer = KeyAnswer {
-                    done: true,
+            if let Notice::KeyRequest { query, .. } = notice {
+                let response = KeyResponse {
+                    success: true,
                     message: name(number),
-                    ..KeyAnswer::default()
+                    ..KeyResponse::default()
                 };
                 network
-                    .give(number, Input::AnswerKeys { query, answer })
+                    .feed(number, Input::RespondToKeyQuery { query, response })
                     .unwrap();
             }
         }
@@ -322,38 +333,38 @@ fn answer_key_queries(network: &mut Network) {
 }
 
 #[test]
-fn every_member_answers_a_key_query_once_although_others_pass_answers_on() {
-    let mut network = Network::of(5);
-    let query = Query::keys(&KeyOperation::Use(vec![7; 16]), 2);
-    let outcome = network.give(4, Input::Query(query)).unwrap();
-    network.pass(Duration::from_secs(1));
-    answer_key_queries(&mut network);
-    network.pass(Duration::from_secs(5));
-    let mut answers = BTreeMap::new();
-    let mut over: Option<QueryId> = None;
+fn relayed_key_responses_are_deduplicated() {
+    let mut network = Network::with_nodes(5);
+    let query = Query::for_key_operation(&KeyOperation::Use(vec![7; 16]), 2);
+    let outcome = network.feed(4, Input::Query(query)).unwrap();
+    network.advance(Duration::from_secs(1));
+    respond_to_key_queries(&mut network);
+    network.advance(Duration::from_secs(5));
+    let mut responses = BTreeMap::new();
+    let mut finished: Option<QueryId> = None;
     for notice in network.notices(4) {
         match notice {
-            Notice::Answer { from, payload, .. } => {
-                let answer = KeyAnswer::decode(&payload.unwrap()).unwrap();
-                assert_eq!(answer.message, from.as_ref());
-                assert!(answers.insert(from, answer).is_none());
-                assert_eq!(over, None);
+            Notice::QueryResponse { from, payload, .. } => {
+                let response = KeyResponse::decode(&payload.unwrap()).unwrap();
+                assert_eq!(response.message, from.as_ref());
+                assert!(responses.insert(from, response).is_none());
+                assert_eq!(finished, None);
             }
-            Notice::QueryOver(query) => over = Some(query),
+            Notice::QueryFinished(query) => finished = Some(query),
             _ => {}
         }
     }
-    assert_eq!(answers.len(), 5);
-    assert_eq!(over.map(Outcome::Asked), Some(outcome));
+    assert_eq!(responses.len(), 5);
+    assert_eq!(finished.map(Outcome::QuerySent), Some(outcome));
 }
 
 #[test]
-fn a_node_that_leaves_has_left_for_everybody() {
-    let mut network = Network::of(4);
-    network.give(3, Input::Leave).unwrap();
-    assert_eq!(network.give(3, Input::Leave), Err(SerfError::Leaving));
-    assert_eq!(network.notices(3), [Notice::Remember(Memory::Leave)]);
-    network.pass(Duration::from_secs(12));
+fn graceful_leave_is_seen_by_all_members() {
+    let mut network = Network::with_nodes(4);
+    network.feed(3, Input::Leave).unwrap();
+    assert_eq!(network.feed(3, Input::Leave), Err(SerfError::Leaving));
+    assert_eq!(network.notices(3), [Notice::Persist(SnapshotRecord::Leave)]);
+    network.advance(Duration::from_secs(12));
     let notices = network.notices(3);
     assert_eq!(notices.last(), Some(&Notice::LeftPool));
     assert!(network.nodes[&address(3)].has_left());
@@ -361,58 +372,58 @@ fn a_node_that_leaves_has_left_for_everybody() {
     assert!(
         notices
             .iter()
-            .all(|notice| !matches!(notice, Notice::Remember(_))),
+            .all(|notice| !matches!(notice, Notice::Persist(_))),
         "{notices:?}"
     );
     network.nodes.remove(&address(3));
-    network.pass(Duration::from_secs(60));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Left); 3]);
-    assert_eq!(network.changes(1), [(Change::Left, name(3))]);
+    network.advance(Duration::from_secs(60));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Left); 3]);
+    assert_eq!(network.changes(1), [(MemberChange::Left, name(3))]);
     // It is eventually reaped.
-    network.pass(Duration::from_secs(300));
-    assert_eq!(network.seen(3), [None; 3]);
-    assert_eq!(network.changes(1), [(Change::Reaped, name(3))]);
+    network.advance(Duration::from_secs(300));
+    assert_eq!(network.statuses_of(3), [None; 3]);
+    assert_eq!(network.changes(1), [(MemberChange::Reaped, name(3))]);
 }
 
 #[test]
-fn a_leave_waits_to_get_around_unless_the_node_is_alone() {
+fn leave_waits_for_propagation_unless_alone() {
     let mut network = Network::new();
     network.start(1);
-    network.give(1, Input::Leave).unwrap();
-    network.pass(Duration::from_millis(1));
+    network.feed(1, Input::Leave).unwrap();
+    network.advance(Duration::from_millis(1));
     assert!(network.nodes[&address(1)].has_left());
 
-    let mut network = Network::of(2);
-    network.give(1, Input::Leave).unwrap();
-    network.pass(Duration::from_millis(2_999));
+    let mut network = Network::with_nodes(2);
+    network.feed(1, Input::Leave).unwrap();
+    network.advance(Duration::from_millis(2_999));
     assert!(!network.nodes[&address(1)].has_left());
-    network.pass(Duration::from_secs(15));
+    network.advance(Duration::from_secs(15));
     assert!(network.nodes[&address(1)].has_left());
 }
 
 #[test]
-fn a_node_that_has_left_and_comes_back_is_alive_for_everybody() {
-    let mut network = Network::of(4);
-    network.give(3, Input::Leave).unwrap();
-    network.pass(Duration::from_secs(15));
+fn node_that_rejoins_after_leaving_is_alive_everywhere() {
+    let mut network = Network::with_nodes(4);
+    network.feed(3, Input::Leave).unwrap();
+    network.advance(Duration::from_secs(15));
     network.start(3);
     network.exchange(address(3), address(2), true);
-    network.pass(Duration::from_secs(5));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 3]);
-    network.pass(Duration::from_secs(120));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 3]);
+    network.advance(Duration::from_secs(5));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
+    network.advance(Duration::from_secs(120));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
     // If it dies now, it is failed rather than left.
     network.nodes.remove(&address(3));
-    network.pass(Duration::from_secs(60));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Failed); 3]);
+    network.advance(Duration::from_secs(60));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Failed); 3]);
 }
 
 /// Returns a network of only node 1, which learned that node 3 left from a push/pull after its own
 /// restart.
 fn network_that_remembers_a_leave() -> Network {
-    let mut network = Network::of(3);
-    network.give(3, Input::Leave).unwrap();
-    network.pass(Duration::from_secs(15));
+    let mut network = Network::with_nodes(3);
+    network.feed(3, Input::Leave).unwrap();
+    network.advance(Duration::from_secs(15));
     network.nodes.remove(&address(3));
     network.start(1);
     network.exchange(address(1), address(2), true);
@@ -421,112 +432,112 @@ fn network_that_remembers_a_leave() -> Network {
 }
 
 #[test]
-fn a_returning_node_is_alive_although_its_first_join_was_with_itself() {
+fn returning_node_is_alive_after_joining_itself_first() {
     let mut network = network_that_remembers_a_leave();
     network.start(3);
     network.exchange(address(3), address(3), true);
     network.exchange(address(3), address(1), true);
-    network.pass(Duration::from_secs(5));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Alive)]);
+    network.advance(Duration::from_secs(5));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive)]);
 }
 
 #[test]
-fn a_returning_node_is_alive_although_another_new_node_brings_it_into_the_pool() {
+fn returning_node_is_alive_after_joining_through_a_new_node() {
     let mut network = network_that_remembers_a_leave();
     network.start(3);
     network.start(4);
     network.exchange(address(3), address(4), true);
     network.exchange(address(4), address(1), true);
-    network.pass(Duration::from_secs(120));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 2]);
+    network.advance(Duration::from_secs(120));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 2]);
 }
 
 #[test]
-fn a_node_that_dies_fails_and_is_forgotten_in_the_end() {
-    let mut network = Network::of(5);
+fn dead_node_fails_and_is_eventually_reaped() {
+    let mut network = Network::with_nodes(5);
     network.nodes.remove(&address(2));
-    network.pass(Duration::from_secs(60));
-    assert_eq!(network.seen(2), [Some(MemberStatus::Failed); 4]);
-    assert_eq!(network.changes(1), [(Change::Failed, name(2))]);
-    network.pass(Duration::from_secs(620));
-    assert_eq!(network.seen(2), [None; 4]);
-    assert_eq!(network.changes(1), [(Change::Reaped, name(2))]);
+    network.advance(Duration::from_secs(60));
+    assert_eq!(network.statuses_of(2), [Some(MemberStatus::Failed); 4]);
+    assert_eq!(network.changes(1), [(MemberChange::Failed, name(2))]);
+    network.advance(Duration::from_secs(620));
+    assert_eq!(network.statuses_of(2), [None; 4]);
+    assert_eq!(network.changes(1), [(MemberChange::Reaped, name(2))]);
 }
 
 #[test]
-fn a_node_that_failed_has_left_once_somebody_says_so() {
-    let mut network = Network::of(4);
+fn force_leave_marks_failed_node_as_left() {
+    let mut network = Network::with_nodes(4);
     network.nodes.remove(&address(2));
-    network.pass(Duration::from_secs(60));
+    network.advance(Duration::from_secs(60));
     network.notices.clear();
     let force = |node: &str, prune| Input::ForceLeave {
         node: node.into(),
         prune,
     };
-    let unknown = network.give(1, force("nobody", false));
-    assert_eq!(unknown, Err(SerfError::Unknown("nobody".to_owned())));
-    network.give(1, force("n2", false)).unwrap();
-    network.pass(Duration::from_secs(5));
-    assert_eq!(network.seen(2), [Some(MemberStatus::Left); 3]);
-    network.give(3, force("n2", true)).unwrap();
-    network.pass(Duration::from_secs(60));
-    assert_eq!(network.seen(2), [None; 3]);
+    let unknown = network.feed(1, force("nobody", false));
+    assert_eq!(unknown, Err(SerfError::UnknownMember("nobody".to_owned())));
+    network.feed(1, force("n2", false)).unwrap();
+    network.advance(Duration::from_secs(5));
+    assert_eq!(network.statuses_of(2), [Some(MemberStatus::Left); 3]);
+    network.feed(3, force("n2", true)).unwrap();
+    network.advance(Duration::from_secs(60));
+    assert_eq!(network.statuses_of(2), [None; 3]);
     let n2 = name(2);
     assert_eq!(
         network.changes(4),
-        [(Change::Left, n2.clone()), (Change::Reaped, n2)]
+        [(MemberChange::Left, n2.clone()), (MemberChange::Reaped, n2)]
     );
 }
 
 #[test]
-fn a_live_node_that_is_told_to_leave_stays() {
-    let mut network = Network::of(4);
+fn live_node_refutes_force_leave() {
+    let mut network = Network::with_nodes(4);
     let force = Input::ForceLeave {
         node: "n3".into(),
         prune: true,
     };
-    network.give(1, force).unwrap();
+    network.feed(1, force).unwrap();
     assert_eq!(network.status(1, 3), Some(MemberStatus::Leaving));
-    network.pass(Duration::from_secs(60));
-    assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 3]);
+    network.advance(Duration::from_secs(60));
+    assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
     for number in 1..=4 {
         assert_eq!(network.changes(number), []);
     }
 }
 
 #[test]
-fn a_node_that_was_cut_off_is_found_again() {
-    let mut network = Network::of(4);
-    network.cut_off.push(address(4));
-    network.pass(Duration::from_secs(90));
-    assert_eq!(network.seen(4), [Some(MemberStatus::Failed); 3]);
+fn partitioned_node_reconnects() {
+    let mut network = Network::with_nodes(4);
+    network.partitioned.push(address(4));
+    network.advance(Duration::from_secs(90));
+    assert_eq!(network.statuses_of(4), [Some(MemberStatus::Failed); 3]);
     assert_eq!(network.status(4, 1), Some(MemberStatus::Failed));
-    network.cut_off.clear();
-    network.pass(Duration::from_secs(300));
-    assert_eq!(network.seen(4), [Some(MemberStatus::Alive); 3]);
-    assert_eq!(network.seen(1), [Some(MemberStatus::Alive); 3]);
+    network.partitioned.clear();
+    network.advance(Duration::from_secs(300));
+    assert_eq!(network.statuses_of(4), [Some(MemberStatus::Alive); 3]);
+    assert_eq!(network.statuses_of(1), [Some(MemberStatus::Alive); 3]);
 }
 
 #[test]
-fn pings_bring_coordinates_of_members() {
-    let mut network = Network::of(3);
-    network.pass(Duration::from_secs(10));
+fn acks_carry_coordinates() {
+    let mut network = Network::with_nodes(3);
+    network.advance(Duration::from_secs(10));
     let node = &network.nodes[&address(1)];
     assert!(node.coordinate().is_valid());
     assert_eq!(node.coordinate_of("n1"), Some(node.coordinate()));
     assert!(node.coordinate_of("n2").is_some());
     assert_eq!(node.coordinate_of("nobody"), None);
     network.nodes.remove(&address(2));
-    network.pass(Duration::from_secs(700));
+    network.advance(Duration::from_secs(700));
     assert_eq!(network.nodes[&address(1)].coordinate_of("n2"), None);
 }
 
 #[test]
-fn one_seed_gives_one_history() {
+fn same_seed_gives_same_history() {
     let run = || {
-        let mut network = Network::of(5);
+        let mut network = Network::with_nodes(5);
         network.nodes.remove(&address(2));
-        network.pass(Duration::from_secs(120));
+        network.advance(Duration::from_secs(120));
         network.notices
     };
     assert_eq!(run(), run());

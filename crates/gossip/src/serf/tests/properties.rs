@@ -3,18 +3,18 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::serf::state::State;
+use crate::serf::state::PushPullState;
 
 /// The statuses that one side of a push/pull reports for members `a` to `d`.
 #[derive(Clone, Debug)]
-struct Told {
+struct RemoteStatuses {
     statuses: Vec<(&'static str, LamportTime, bool)>,
 }
 
-fn told() -> impl Strategy<Value = Told> {
+fn remote_statuses() -> impl Strategy<Value = RemoteStatuses> {
     let name = proptest::sample::select(vec!["a", "b", "c", "d"]);
     let statuses = proptest::collection::btree_map(name, (0_u64..6, any::<bool>()), 0..4);
-    statuses.prop_map(|statuses| Told {
+    statuses.prop_map(|statuses| RemoteStatuses {
         statuses: (statuses.into_iter())
             .map(|(name, (time, left))| (name, time, left))
             .collect(),
@@ -22,32 +22,34 @@ fn told() -> impl Strategy<Value = Told> {
 }
 
 /// Returns the statuses after merging these push/pulls. `c` and `d` join only afterwards.
-fn merged(tellers: &[&Told]) -> Vec<Option<(MemberStatus, LamportTime)>> {
-    let mut bench = Bench::new();
-    bench.join("a", 2);
-    bench.join("b", 3);
-    for told in tellers {
-        let left = told.statuses.iter().filter(|(.., left)| *left);
-        let state = State {
-            statuses: (told.statuses.iter())
+fn merged(remotes: &[&RemoteStatuses]) -> Vec<Option<(MemberStatus, LamportTime)>> {
+    let mut harness = Harness::new();
+    harness.join("a", 2);
+    harness.join("b", 3);
+    for reported in remotes {
+        let left = reported.statuses.iter().filter(|(.., left)| *left);
+        let state = PushPullState {
+            statuses: (reported.statuses.iter())
                 .map(|(name, time, _)| (*name, *time))
                 .collect(),
             left: left.map(|(name, ..)| *name).collect(),
-            ..State::default()
+            ..PushPullState::default()
         };
-        bench
+        harness
             .layer
-            .merge(bench.now, false, &state, &mut bench.actions);
+            .merge(harness.now, false, &state, &mut harness.actions);
     }
-    bench.join("c", 4);
-    bench.join("d", 5);
-    ["a", "b", "c", "d"].map(|name| bench.status(name)).to_vec()
+    harness.join("c", 4);
+    harness.join("d", 5);
+    ["a", "b", "c", "d"]
+        .map(|name| harness.status(name))
+        .to_vec()
 }
 
 proptest! {
     #[test]
-    fn statuses_of_push_pulls_come_out_the_same_in_any_order_and_number(
-        one in told(), other in told(), third in told(),
+    fn merging_statuses_is_commutative_and_idempotent(
+        one in remote_statuses(), other in remote_statuses(), third in remote_statuses(),
     ) {
         let expected = merged(&[&one, &other, &third]);
         for order in [
@@ -62,43 +64,43 @@ proptest! {
     }
 
     #[test]
-    fn events_are_told_exactly_once_however_often_and_in_whatever_order_they_come(
+    fn events_are_delivered_once_despite_duplicates_and_reordering(
         sent in proptest::collection::btree_set((1_u64..300, 0_u8..3), 1..60),
         arrivals in proptest::collection::vec(any::<prop::sample::Index>(), 0..200),
     ) {
         let sent: Vec<_> = sent.into_iter().collect();
-        let all = (0..sent.len()).map(|place| sent[place]);
-        let arrivals = arrivals.iter().map(|place| sent[place.index(sent.len())]);
-        let mut bench = Bench::new();
+        let all = (0..sent.len()).map(|index| sent[index]);
+        let arrivals = arrivals.iter().map(|index| sent[index.index(sent.len())]);
+        let mut harness = Harness::new();
         for (time, payload) in arrivals.chain(all) {
             let payload = &[payload];
             let event = message::Event { time, name: "e", payload, coalesce: false };
-            bench.receive(&Message::Event(event));
+            harness.receive(&Message::Event(event));
         }
-        let mut told: Vec<_> = bench.take_notices().into_iter().map(|notice| match notice {
+        let mut reported: Vec<_> = harness.take_notices().into_iter().map(|notice| match notice {
             Notice::Event(event) => (event.time, event.payload[0]),
             other => panic!("{other:?}"),
         }).collect();
-        told.sort_unstable();
-        prop_assert_eq!(told, sent);
+        reported.sort_unstable();
+        prop_assert_eq!(reported, sent);
     }
 
     #[test]
     fn arbitrary_messages_never_panic(kind in 0_u8..12, body: Vec<u8>, join: bool) {
-        let mut bench = Bench::new();
-        bench.join("m", 2);
-        let octets: Vec<u8> = std::iter::once(kind).chain(body).collect();
-        bench.receive_octets(&octets);
-        bench.layer.merge_state(bench.now, join, &octets, &mut bench.actions);
-        let mut stranger = node("stranger", 3);
-        stranger.meta = octets.into();
-        let _ = bench.layer.may_enter(&stranger, swim::State::Alive);
-        let _ = bench.layer.may_merge(&[(stranger, swim::State::Dead)]);
+        let mut harness = Harness::new();
+        harness.join("m", 2);
+        let bytes: Vec<u8> = std::iter::once(kind).chain(body).collect();
+        harness.receive_bytes(&bytes);
+        harness.layer.merge_state(harness.now, join, &bytes, &mut harness.actions);
+        let mut unknown = node("stranger", 3);
+        unknown.meta = bytes.into();
+        let _ = harness.layer.check_node(&unknown, swim::SwimState::Alive);
+        let _ = harness.layer.check_merge(&[(unknown, swim::SwimState::Dead)]);
     }
 
     #[test]
-    fn messages_with_one_octet_changed_never_panic(
-        which in 0_usize..7, place: prop::sample::Index, octet: u8,
+    fn messages_with_one_byte_changed_never_panic(
+        which in 0_usize..7, index: prop::sample::Index, byte: u8,
     ) {
         let inner = b"\x05\x82\xa4From\xa1m\xa2ID\x05".as_slice();
         let messages = [
@@ -113,31 +115,31 @@ proptest! {
                 flags: 1, relay_factor: 3, timeout_nanoseconds: 1, name: "_serf_list-keys",
                 payload: b"\x07\x81\xa3Key\xa0",
             }),
-            Message::Answer(message::Answer {
+            Message::Response(message::QueryResponse {
                 time: 9, id: 7, from: "m", acknowledgement: false, payload: b"x",
             }),
             Message::Relay(message::Relay { address: address(2), node: "m", inner }),
         ];
-        let mut octets = Vec::new();
+        let mut bytes = Vec::new();
         if let Some(message) = messages.get(which) {
-            message.encode(&mut octets);
+            message.encode(&mut bytes);
         } else {
-            let mut teller = Bench::new();
-            teller.join("m", 2);
-            teller.layer.fire("e", b"x", false, &mut teller.actions).unwrap();
-            teller.layer.write_state(true, &mut octets);
+            let mut sender = Harness::new();
+            sender.join("m", 2);
+            sender.layer.fire_event("e", b"x", false, &mut sender.actions).unwrap();
+            sender.layer.write_state(true, &mut bytes);
         }
-        let place = place.index(octets.len());
-        octets[place] = octet;
-        let mut bench = Bench::new();
-        bench.join("m", 2);
-        bench.receive_octets(&octets);
-        bench.layer.merge_state(bench.now, true, &octets, &mut bench.actions);
-        bench.layer.settle(&mut bench.actions);
+        let index = index.index(bytes.len());
+        bytes[index] = byte;
+        let mut harness = Harness::new();
+        harness.join("m", 2);
+        harness.receive_bytes(&bytes);
+        harness.layer.merge_state(harness.now, true, &bytes, &mut harness.actions);
+        harness.layer.finish_input(&mut harness.actions);
     }
 
     #[test]
-    fn messages_come_out_as_they_went_in(
+    fn messages_round_trip(
         time: u64, id: u32, node in "[a-z]{1,40}", name in ".{0,40}",
         payload in proptest::collection::vec(any::<u8>(), 0..300),
         flags in 0_u32..4, relay_factor: u8, timeout in 0_i64.., flag: bool,
@@ -153,14 +155,14 @@ proptest! {
                 filters: vec![b"\x00\x90"; 3], flags, relay_factor, timeout_nanoseconds, name,
                 payload,
             }),
-            Message::Answer(message::Answer {
+            Message::Response(message::QueryResponse {
                 time, id, from: node, acknowledgement: flag, payload,
             }),
             Message::Relay(message::Relay { address: address(3), node, inner: payload }),
         ] {
-            let mut octets = Vec::new();
-            message.encode(&mut octets);
-            prop_assert_eq!(Message::decode(&octets), Ok(message));
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes);
+            prop_assert_eq!(Message::decode(&bytes), Ok(message));
         }
     }
 }

@@ -8,17 +8,17 @@ use herald_base::msgpack::Reader;
 
 use super::*;
 use crate::serf::message::MessageError;
-use crate::serf::state::State;
+use crate::serf::state::PushPullState;
 
 /// A recorded serf message and its decoding by an independent decoder.
 struct Recorded {
     id: String,
     captured: bool,
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
     decoded: Value,
 }
 
-fn files() -> Vec<Value> {
+fn load_vectors() -> Vec<Value> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/gossip");
     [
         "packets_plain",
@@ -44,23 +44,23 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Strips checksum, compression and compound framing, and appends the packet's messages in order.
-fn unwrap(octets: &[u8], messages: &mut Vec<Vec<u8>>) {
-    match octets[0] {
-        12 => unwrap(&octets[5..], messages),
-        9 => unwrap(&inflate(&octets[1..]), messages),
+fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
+    match bytes[0] {
+        12 => unframe(&bytes[5..], messages),
+        9 => unframe(&inflate(&bytes[1..]), messages),
         7 => {
-            let count = usize::from(octets[1]);
-            let (lengths, mut rest) = octets[2..].split_at(2 * count);
+            let count = usize::from(bytes[1]);
+            let (lengths, mut rest) = bytes[2..].split_at(2 * count);
             for length in lengths.chunks(2) {
                 let length = usize::from(u16::from_be_bytes([length[0], length[1]]));
-                let Some((part, behind)) = rest.split_at_checked(length) else {
+                let Some((part, tail)) = rest.split_at_checked(length) else {
                     return;
                 };
-                unwrap(part, messages);
-                rest = behind;
+                unframe(part, messages);
+                rest = tail;
             }
         }
-        _ => messages.push(octets.to_vec()),
+        _ => messages.push(bytes.to_vec()),
     }
 }
 
@@ -68,7 +68,7 @@ fn inflate(map: &[u8]) -> Vec<u8> {
     let mut packed: &[u8] = &[];
     read_map(&mut Reader::new(map), |key, value| {
         if key == b"Buf" {
-            packed = value.octets()?;
+            packed = value.bytes()?;
         }
         Ok(key == b"Buf")
     })
@@ -91,7 +91,7 @@ fn decoded_users<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
 /// Returns every serf message in the packets that a strict decoder accepts.
 fn recorded() -> Vec<Recorded> {
     let mut all = Vec::new();
-    for vector in files() {
+    for vector in load_vectors() {
         if vector["transport"] != "udp" || vector["expect"]["decode"] != "ok" {
             continue;
         }
@@ -103,7 +103,7 @@ fn recorded() -> Vec<Recorded> {
             continue;
         }
         let (mut messages, mut trees) = (Vec::new(), Vec::new());
-        unwrap(&unhex(plain), &mut messages);
+        unframe(&unhex(plain), &mut messages);
         decoded_users(&decoded["message"], &mut trees);
         for (message, tree) in messages.iter().zip(trees) {
             let Some(tree) = tree else { continue };
@@ -111,7 +111,7 @@ fn recorded() -> Vec<Recorded> {
             all.push(Recorded {
                 id: vector["id"].as_str().unwrap().to_owned(),
                 captured: vector["origin"] == "captured",
-                octets: message[1..].to_vec(),
+                bytes: message[1..].to_vec(),
                 decoded: tree.clone(),
             });
         }
@@ -120,37 +120,34 @@ fn recorded() -> Vec<Recorded> {
 }
 
 /// Returns a message's kind, time and subject, as the reference decoder names them.
-fn essence(message: &Message<'_>) -> (&'static str, LamportTime, String) {
+fn summarize(message: &Message<'_>) -> (&'static str, LamportTime, String) {
     match message {
         Message::Leave(leave) => ("leave", leave.time, leave.node.to_owned()),
         Message::Join(join) => ("join", join.time, join.node.to_owned()),
         Message::Event(event) => ("userEvent", event.time, event.name.to_owned()),
         Message::Query(query) => ("query", query.time, query.name.to_owned()),
-        Message::Answer(answer) => ("queryResponse", answer.time, answer.from.to_owned()),
+        Message::Response(answer) => ("queryResponse", answer.time, answer.from.to_owned()),
         Message::Relay(relay) => ("relay", 0, relay.node.to_owned()),
     }
 }
 
 #[test]
-fn recorded_messages_are_read_as_they_were_meant() {
+fn recorded_messages_match_reference_decoder() {
     let recorded = recorded();
     assert!(recorded.len() > 100, "{}", recorded.len());
     for Recorded {
-        id,
-        octets,
-        decoded,
-        ..
+        id, bytes, decoded, ..
     } in recorded
     {
         if id == "hostile/h-event-giant" {
-            assert!(Message::decode(&octets).is_err());
+            assert!(Message::decode(&bytes).is_err());
             continue;
         }
-        let message = Message::decode(&octets).unwrap_or_else(|cause| panic!("{id}: {cause}"));
-        let (kind, time, about) = essence(&message);
+        let message = Message::decode(&bytes).unwrap_or_else(|cause| panic!("{id}: {cause}"));
+        let (kind, time, subject) = summarize(&message);
         assert_eq!(decoded["serf"], kind, "{id}");
         if kind == "relay" {
-            assert_eq!(decoded["header"]["DestName"], about, "{id}");
+            assert_eq!(decoded["header"]["DestName"], subject, "{id}");
             continue;
         }
         let body = &decoded["body"];
@@ -160,19 +157,19 @@ fn recorded_messages_are_read_as_they_were_meant() {
             "queryResponse" => "From",
             _ => "Name",
         };
-        assert_eq!(body[key], about, "{id}");
+        assert_eq!(body[key], subject, "{id}");
     }
 }
 
 #[test]
-fn captured_messages_are_written_octet_for_octet_as_they_came() {
+fn captured_messages_reencode_identically() {
     let mut kinds = std::collections::BTreeSet::new();
     for recorded in recorded().iter().filter(|recorded| recorded.captured) {
-        let message = Message::decode(&recorded.octets).unwrap();
+        let message = Message::decode(&recorded.bytes).unwrap();
         let mut again = Vec::new();
         message.encode(&mut again);
-        assert_eq!(again, recorded.octets, "{}: {message:?}", recorded.id);
-        kinds.insert(essence(&message).0);
+        assert_eq!(again, recorded.bytes, "{}: {message:?}", recorded.id);
+        kinds.insert(summarize(&message).0);
     }
     let all = [
         "join",
@@ -186,25 +183,25 @@ fn captured_messages_are_written_octet_for_octet_as_they_came() {
 }
 
 #[test]
-fn recorded_states_are_read_as_they_were_meant() {
+fn recorded_states_match_reference_decoder() {
     let mut count = 0;
-    for vector in files() {
+    for vector in load_vectors() {
         let decoded = &vector["decoded"];
         let tree = decoded.get("inner").unwrap_or(decoded);
         let state = &tree["user_state"]["body"];
         if vector["transport"] != "tcp" || !state.is_object() || !vector["key"].is_null() {
             continue;
         }
-        let octets = unhex(vector["hex"].as_str().unwrap());
-        let plain = if octets[0] == 9 {
-            inflate(&octets[1..])
+        let bytes = unhex(vector["hex"].as_str().unwrap());
+        let plain = if bytes[0] == 9 {
+            inflate(&bytes[1..])
         } else {
-            octets
+            bytes
         };
         let length = tree["header"]["UserStateLen"].as_u64().unwrap();
         let length = usize::try_from(length).unwrap();
         let id = &vector["id"];
-        let read = State::decode(&plain[plain.len() - length..]).unwrap();
+        let read = PushPullState::decode(&plain[plain.len() - length..]).unwrap();
         assert_eq!(state["LTime"], read.time, "{id}");
         assert_eq!(state["EventLTime"], read.event_time, "{id}");
         assert_eq!(state["QueryLTime"], read.query_time, "{id}");
@@ -228,19 +225,19 @@ fn recorded_states_are_read_as_they_were_meant() {
 }
 
 #[test]
-fn recorded_messages_do_no_harm() {
-    let mut bench = Bench::new();
+fn hostile_recorded_messages_are_harmless() {
+    let mut harness = Harness::new();
     for recorded in recorded() {
-        bench.receive_octets(&recorded.octets);
+        harness.receive_bytes(&recorded.bytes);
     }
     // One of them has an absurdly large Lamport time.
-    assert!(bench.layer.event_clock.time() < 1 << 32);
+    assert!(harness.layer.event_clock.time() < 1 << 32);
     assert_eq!(
-        bench.status("own").map(|(status, _)| status),
+        harness.status("own").map(|(status, _)| status),
         Some(MemberStatus::Alive)
     );
     // Some request responses at addresses that do not belong to members.
-    assert_eq!(bench.take_packets(), []);
+    assert_eq!(harness.take_packets(), []);
 }
 
 /// Reads a map. `take` reads the value of each key it knows and returns whether it did.
@@ -249,7 +246,7 @@ fn read_map<'a>(
     mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,
 ) -> Result<(), MessageError> {
     for _ in 0..reader.map()? {
-        let key = reader.octets()?;
+        let key = reader.bytes()?;
         if !take(key, reader)? {
             reader.skip()?;
         }

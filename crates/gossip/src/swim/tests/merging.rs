@@ -3,69 +3,72 @@
 use super::*;
 
 #[test]
-fn the_dead_of_others_are_only_suspects_here() {
-    let mut fixture = Fixture::with(&["a", "b", "c", "d"]);
+fn remotely_dead_nodes_become_suspects() {
+    let mut fixture = Fixture::with_peers(&["a", "b", "c", "d"]);
     let remote = [
-        ("a", 2, State::Suspect),
-        ("b", 1, State::Dead),
-        ("c", 1, State::Left),
-        ("d", 3, State::Alive),
-        ("e", 1, State::Alive),
-        ("f", 1, State::Dead),
-        ("own", 4, State::Dead),
+        ("a", 2, SwimState::Suspect),
+        ("b", 1, SwimState::Dead),
+        ("c", 1, SwimState::Left),
+        ("d", 3, SwimState::Alive),
+        ("e", 1, SwimState::Alive),
+        ("f", 1, SwimState::Dead),
+        ("own", 4, SwimState::Dead),
     ];
     fixture.exchange(false, &remote).unwrap();
     for (name, expected) in [
-        ("a", Some((State::Suspect, 2))),
-        ("b", Some((State::Suspect, 1))),
-        ("c", Some((State::Left, 1))),
-        ("d", Some((State::Alive, 3))),
-        ("e", Some((State::Alive, 1))),
+        ("a", Some((SwimState::Suspect, 2))),
+        ("b", Some((SwimState::Suspect, 1))),
+        ("c", Some((SwimState::Left, 1))),
+        ("d", Some((SwimState::Alive, 3))),
+        ("e", Some((SwimState::Alive, 1))),
         ("f", None),
-        ("own", Some((State::Alive, 5))),
+        ("own", Some((SwimState::Alive, 5))),
     ] {
         assert_eq!(fixture.state(name), expected, "{name}");
     }
     assert_eq!(fixture.events(), ["left c", "joined e"]);
-    assert_eq!(fixture.above.merged, [b"above"]);
-    let told = fixture.told();
-    assert!(told.contains(&"suspect b 1 own".to_owned()), "{told:?}");
+    assert_eq!(fixture.delegate.merged, [b"above"]);
+    let broadcasts = fixture.take_broadcasts();
+    assert!(
+        broadcasts.contains(&"suspect b 1 own".to_owned()),
+        "{broadcasts:?}"
+    );
 }
 
 #[test]
-fn one_refused_node_refuses_a_whole_join_but_only_itself_otherwise() {
-    let remote = [("a", 1, State::Alive), ("b", 1, State::Alive)];
-    let mut fixture = Fixture::with(&[]);
-    fixture.above.refuses = Some("b");
+fn rejected_node_fails_a_join_but_not_a_periodic_push_pull() {
+    let remote = [("a", 1, SwimState::Alive), ("b", 1, SwimState::Alive)];
+    let mut fixture = Fixture::with_peers(&[]);
+    fixture.delegate.rejected_name = Some("b");
     let error = fixture.exchange(true, &remote).unwrap_err();
     assert_eq!(
         error,
-        InputError::Refused(Refusal("b is kept out".to_owned()))
+        SwimError::Rejected(AdmissionError("b is kept out".to_owned()))
     );
-    assert_eq!((fixture.swim.len(), fixture.above.merged.len()), (1, 0));
+    assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (1, 0));
     fixture.exchange(false, &remote).unwrap();
-    assert_eq!((fixture.swim.len(), fixture.above.merged.len()), (2, 1));
+    assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (2, 1));
 }
 
 #[test]
-fn a_merge_needs_versions_that_all_who_live_understand() {
+fn merge_requires_compatible_versions() {
     let ok = Versions::OWN;
     for (theirs, state, accepted) in [
-        (ok, State::Alive, true),
+        (ok, SwimState::Alive, true),
         // Speaks a version that the others do not support.
-        (Versions([1, 6, 6, 2, 5, 4]), State::Alive, false),
-        (Versions([1, 5, 2, 2, 7, 7]), State::Dead, false),
+        (Versions([1, 6, 6, 2, 5, 4]), SwimState::Alive, false),
+        (Versions([1, 5, 2, 2, 7, 7]), SwimState::Dead, false),
         // Does not support the version that this node speaks.
-        (Versions([3, 5, 3, 2, 5, 4]), State::Alive, false),
-        (Versions([3, 5, 3, 2, 5, 4]), State::Dead, true),
-        (Versions([1, 5, 2, 2, 3, 3]), State::Alive, false),
+        (Versions([3, 5, 3, 2, 5, 4]), SwimState::Alive, false),
+        (Versions([3, 5, 3, 2, 5, 4]), SwimState::Dead, true),
+        (Versions([1, 5, 2, 2, 3, 3]), SwimState::Alive, false),
         // Has no versions: the merge succeeds, but the node is not added.
-        (Versions([0; 6]), State::Alive, true),
+        (Versions([0; 6]), SwimState::Alive, true),
     ] {
-        let mut fixture = Fixture::with(&[]);
+        let mut fixture = Fixture::with_peers(&[]);
         let remote = PushPull {
             join: true,
-            nodes: vec![NodeState {
+            nodes: vec![PushPullNode {
                 name: "a",
                 address: address_of("a"),
                 meta: &[],
@@ -76,23 +79,23 @@ fn a_merge_needs_versions_that_all_who_live_understand() {
             user_state: &[],
         };
         let from = address_of("a");
-        let result = fixture.handle(Input::Exchange { from, remote });
+        let result = fixture.handle(Input::PushPull { from, remote });
         assert_eq!(result.is_ok(), accepted, "{theirs:?} {result:?}");
-        let entered = accepted && state == State::Alive && theirs == ok;
+        let entered = accepted && state == SwimState::Alive && theirs == ok;
         assert_eq!(fixture.swim.len(), 1 + usize::from(entered), "{theirs:?}");
-        assert_eq!(fixture.above.merged.len(), 0);
+        assert_eq!(fixture.delegate.merged.len(), 0);
     }
 }
 
 #[test]
-fn an_exchange_says_all_that_is_known_or_nothing() {
-    let mut fixture = Fixture::with(&["a", "b"]);
-    fixture.hear(Message::Dead(accusation("b", 1, "a")));
+fn push_pull_contains_all_nodes_or_none() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
+    fixture.receive(Message::Dead(accusation("b", 1, "a")));
     for (nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
         let mut out = Vec::new();
         fixture
             .swim
-            .write_exchange(true, nodes, &mut fixture.above, &mut out);
+            .write_push_pull(true, nodes, &mut fixture.delegate, &mut out);
         let Ok(crate::wire::StreamMessage::PushPull(written)) =
             crate::wire::StreamMessage::decode(&out)
         else {
@@ -110,22 +113,22 @@ fn an_exchange_says_all_that_is_known_or_nothing() {
 }
 
 #[test]
-fn exchanges_are_asked_for_in_their_interval_with_nodes_that_are_alive() {
-    let mut fixture = Fixture::with(&["a", "b", "c"]);
+fn periodic_push_pulls_target_alive_nodes() {
+    let mut fixture = Fixture::with_peers(&["a", "b", "c"]);
     for dead in ["b", "c"] {
-        fixture.hear(Message::Dead(accusation(dead, 1, "a")));
+        fixture.receive(Message::Dead(accusation(dead, 1, "a")));
     }
     let mut exchanges = 0;
     for _ in 0..100 {
         let (name, sequence) = fixture.next_ping();
         assert_eq!(&*name, "a");
-        fixture.hear(Message::Ack(crate::wire::Ack {
+        fixture.receive(Message::Ack(crate::wire::Ack {
             sequence,
             payload: &[],
         }));
         for request in std::mem::take(&mut fixture.actions.requests) {
             let to = address_of("a");
-            assert_eq!(request, Request::Exchange { to, join: false });
+            assert_eq!(request, StreamRequest::PushPull { to, join: false });
             exchanges += 1;
         }
     }
@@ -133,9 +136,9 @@ fn exchanges_are_asked_for_in_their_interval_with_nodes_that_are_alive() {
 }
 
 #[test]
-fn gossip_goes_to_three_nodes_until_there_is_nothing_to_tell() {
-    let mut fixture = Fixture::with(&["a", "b", "c", "d", "e"]);
-    fixture.hear(Message::Alive(alive("a", 2)));
+fn gossip_goes_to_three_nodes_until_queue_is_empty() {
+    let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
+    fixture.receive(Message::Alive(alive("a", 2)));
     let gossip = |fixture: &mut Fixture| {
         fixture.now = fixture.swim.schedule.gossip;
         fixture.swim.probes.postpone(Duration::from_secs(1));
@@ -153,32 +156,32 @@ fn gossip_goes_to_three_nodes_until_there_is_nothing_to_tell() {
 }
 
 #[test]
-fn the_dead_are_told_things_for_a_while_but_not_those_who_left() {
-    let mut fixture = Fixture::with(&["a", "b"]);
-    fixture.hear(Message::Dead(accusation("a", 1, "b")));
-    fixture.hear(Message::Dead(accusation("b", 1, "b")));
-    let mut told = |after: u64| {
+fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
+    fixture.receive(Message::Dead(accusation("a", 1, "b")));
+    fixture.receive(Message::Dead(accusation("b", 1, "b")));
+    let mut broadcasts = |after: u64| {
         fixture.now = Duration::from_secs(after);
         fixture
-            .above
-            .riding
+            .delegate
+            .broadcasts
             .push(None, b"\x08news".as_slice().into());
         fixture.handle(Input::Tick).unwrap();
-        fixture.above.riding.prune(0);
+        fixture.delegate.broadcasts.prune(0);
         fixture.sent().iter().map(|sent| sent.0).collect::<Vec<_>>()
     };
-    assert_eq!(told(2), [address_of("a")]);
-    assert_eq!(told(30), [address_of("a")]);
-    assert_eq!(told(31), []);
+    assert_eq!(broadcasts(2), [address_of("a")]);
+    assert_eq!(broadcasts(30), [address_of("a")]);
+    assert_eq!(broadcasts(31), []);
 }
 
 #[test]
-fn what_the_layer_above_has_to_say_rides_behind() {
-    let mut fixture = Fixture::with(&["a"]);
-    fixture.hear(Message::Suspect(accusation("a", 1, "b")));
+fn delegate_broadcasts_follow_swim_broadcasts() {
+    let mut fixture = Fixture::with_peers(&["a"]);
+    fixture.receive(Message::Suspect(accusation("a", 1, "b")));
     fixture
-        .above
-        .riding
+        .delegate
+        .broadcasts
         .push(None, b"\x08\x03\x80".as_slice().into());
     fixture.now = fixture.swim.schedule.gossip;
     fixture.handle(Input::Tick).unwrap();
@@ -191,8 +194,8 @@ fn what_the_layer_above_has_to_say_rides_behind() {
 }
 
 #[test]
-fn messages_of_the_layer_above_reach_it() {
-    let mut fixture = Fixture::with(&[]);
-    fixture.hear(Message::User(b"x"));
+fn user_messages_reach_the_delegate() {
+    let mut fixture = Fixture::with_peers(&[]);
+    fixture.receive(Message::User(b"x"));
     assert_eq!(fixture.events(), ["user 192.0.2.9:9 [120]"]);
 }

@@ -1,53 +1,55 @@
 //! Tests of each SWIM rule on a virtual clock.
 
-mod claims;
+mod fast_probe;
 mod merging;
+mod name_conflicts;
 mod order;
 mod probing;
-mod rumours;
-mod witness;
+mod state_updates;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::*;
-use crate::actions::Request;
-use crate::wire::{Accusation, Alive, MessageError, NodeState};
+use crate::actions::StreamRequest;
+use crate::wire::{Accusation, Alive, MessageError, PushPullNode};
 
 /// A delegate that records its events.
 #[derive(Default)]
-struct Above {
+struct RecordingDelegate {
     events: Vec<String>,
-    refuses: Option<&'static str>,
+    rejected_name: Option<&'static str>,
     payload: Vec<u8>,
-    riding: Broadcasts,
+    broadcasts: BroadcastQueue,
     merged: Vec<Vec<u8>>,
 }
 
-impl Above {
-    fn check(&self, name: &str) -> Result<(), Refusal> {
-        match self.refuses {
-            Some(refused) if refused == name => Err(Refusal(format!("{name} is kept out"))),
+impl RecordingDelegate {
+    fn check(&self, name: &str) -> Result<(), AdmissionError> {
+        match self.rejected_name {
+            Some(rejected) if rejected == name => {
+                Err(AdmissionError(format!("{name} is kept out")))
+            }
             _ => Ok(()),
         }
     }
 }
 
-impl Delegate for Above {
-    fn may_enter(&mut self, node: &Node, _state: State) -> Result<(), Refusal> {
+impl Delegate for RecordingDelegate {
+    fn check_node(&mut self, node: &Node, _state: SwimState) -> Result<(), AdmissionError> {
         self.check(&node.name)
     }
 
-    fn may_merge(&mut self, nodes: &[(Node, State)]) -> Result<(), Refusal> {
+    fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError> {
         nodes
             .iter()
             .try_for_each(|(node, _)| self.check(&node.name))
     }
 
-    fn event(&mut self, _now: Time, event: Event<'_>, _actions: &mut Actions) {
+    fn on_event(&mut self, _now: Time, event: Event<'_>, _actions: &mut Actions) {
         self.events.push(match event {
-            Event::Verdict(it) if it.reachable => format!("reachable {}", it.node),
-            Event::Verdict(it) => format!("unreachable {}", it.node),
+            Event::Reachability(it) if it.reachable => format!("reachable {}", it.node),
+            Event::Reachability(it) => format!("unreachable {}", it.node),
             Event::Joined(node) => format!("joined {}", node.name),
             Event::Left(node) => format!("left {}", node.name),
             Event::Updated(node) => format!("updated {}", node.name),
@@ -57,13 +59,13 @@ impl Delegate for Above {
                 time,
                 payload,
             } => format!("round trip {} {time:?} {payload:?}", node.name),
-            Event::User { from, octets } => format!("user {from} {octets:?}"),
-            Event::Refused {
+            Event::User { from, bytes } => format!("user {from} {bytes:?}"),
+            Event::Rejected {
                 node,
                 address,
-                refusal,
-            } => format!("refused {node} {address}: {refusal}"),
-            Event::LeaveSpread => "leave spread".to_owned(),
+                reason: error,
+            } => format!("refused {node} {address}: {error}"),
+            Event::LeaveBroadcastDone => "leave spread".to_owned(),
         });
     }
 
@@ -71,16 +73,16 @@ impl Delegate for Above {
         out.extend_from_slice(&self.payload);
     }
 
-    fn ride_along(&mut self, room: &mut Room<'_>, transmits_max: u32) {
-        self.riding.fill(room, transmits_max, |_| {});
+    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, max_transmits: u32) {
+        self.broadcasts.fill(budget, max_transmits, |_| {});
     }
 
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>) {
         out.extend([9, u8::from(join)]);
     }
 
-    fn merge_state(&mut self, _now: Time, _join: bool, octets: &[u8], _actions: &mut Actions) {
-        self.merged.push(octets.to_vec());
+    fn merge_state(&mut self, _now: Time, _join: bool, bytes: &[u8], _actions: &mut Actions) {
+        self.merged.push(bytes.to_vec());
     }
 }
 
@@ -90,7 +92,7 @@ type Sent = (SocketAddr, bool, Vec<String>);
 /// A SWIM node named `own`, with peers whose addresses derive from their names.
 struct Fixture {
     swim: Swim,
-    above: Above,
+    delegate: RecordingDelegate,
     actions: Actions,
     now: Time,
 }
@@ -145,79 +147,86 @@ fn parts(payload: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-fn describe(octets: &[u8]) -> Result<String, MessageError> {
-    Ok(match Message::decode(octets)? {
+fn describe(bytes: &[u8]) -> Result<String, MessageError> {
+    Ok(match Message::decode(bytes)? {
         Message::Ping(ping) => format!("ping {}", ping.node),
-        Message::IndirectPing(ask) => format!("ask {} {} {}", ask.node, ask.target, ask.nack),
+        Message::IndirectPing(request) => {
+            format!("ask {} {} {}", request.node, request.target, request.nack)
+        }
         Message::Ack(ack) => format!("ack {} {:?}", ack.sequence, ack.payload),
         Message::Nack { sequence } => format!("nack {sequence}"),
-        Message::Suspect(said) => {
-            format!("suspect {} {} {}", said.node, said.incarnation, said.from)
+        Message::Suspect(claim) => {
+            format!(
+                "suspect {} {} {}",
+                claim.node, claim.incarnation, claim.from
+            )
         }
-        Message::Dead(said) => format!("dead {} {} {}", said.node, said.incarnation, said.from),
+        Message::Dead(claim) => format!("dead {} {} {}", claim.node, claim.incarnation, claim.from),
         Message::Alive(alive) => format!("alive {} {}", alive.node, alive.incarnation),
-        Message::User(octets) => format!("user {octets:?}"),
+        Message::User(bytes) => format!("user {bytes:?}"),
     })
 }
 
 impl Fixture {
-    fn new(config: Config) -> Self {
+    fn new(config: SwimConfig) -> Self {
         Self {
             swim: Swim::new(config, node("own"), 7, Time::ZERO),
-            above: Above::default(),
+            delegate: RecordingDelegate::default(),
             actions: Actions::new(),
             now: Time::ZERO,
         }
     }
 
     /// Creates a pool with these peers, all alive at incarnation 1, and an empty broadcast queue.
-    fn with(nodes: &[&str]) -> Self {
-        Self::configured(Config::lan(), nodes)
+    fn with_peers(nodes: &[&str]) -> Self {
+        Self::configured(SwimConfig::lan(), nodes)
     }
 
-    fn configured(config: Config, nodes: &[&str]) -> Self {
+    fn configured(config: SwimConfig, nodes: &[&str]) -> Self {
         let mut fixture = Self::new(config);
         for name in nodes {
-            fixture.hear(Message::Alive(alive(name, 1)));
+            fixture.receive(Message::Alive(alive(name, 1)));
         }
         fixture.swim.queue.prune(0);
-        fixture.above.events.clear();
+        fixture.delegate.events.clear();
         fixture
     }
 
-    fn handle(&mut self, input: Input<'_>) -> Result<(), InputError> {
-        (self.swim).handle(self.now, input, &mut self.above, &mut self.actions)
+    fn handle(&mut self, input: Input<'_>) -> Result<(), SwimError> {
+        (self.swim).handle(self.now, input, &mut self.delegate, &mut self.actions)
     }
 
     /// Delivers a message from an address that belongs to no member.
-    fn hear(&mut self, message: Message<'_>) {
-        self.hear_from("192.0.2.9:9".parse().unwrap(), message);
+    fn receive(&mut self, message: Message<'_>) {
+        self.receive_from("192.0.2.9:9".parse().unwrap(), message);
     }
 
-    fn hear_from(&mut self, from: SocketAddr, message: Message<'_>) {
+    fn receive_from(&mut self, from: SocketAddr, message: Message<'_>) {
         self.handle(Input::Packet { from, message }).unwrap();
     }
 
-    fn exchange(&mut self, join: bool, nodes: &[(&str, u32, State)]) -> Result<(), InputError> {
-        let nodes = nodes.iter().map(|&(name, incarnation, state)| NodeState {
-            name,
-            address: address_of(name),
-            meta: &[],
-            incarnation,
-            state: state as u8,
-            versions: Versions::OWN,
-        });
+    fn exchange(&mut self, join: bool, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
+        let nodes = nodes
+            .iter()
+            .map(|&(name, incarnation, state)| PushPullNode {
+                name,
+                address: address_of(name),
+                meta: &[],
+                incarnation,
+                state: state as u8,
+                versions: Versions::OWN,
+            });
         let remote = PushPull {
             join,
             nodes: nodes.collect(),
             user_state: b"above",
         };
         let from = address_of("z");
-        self.handle(Input::Exchange { from, remote })
+        self.handle(Input::PushPull { from, remote })
     }
 
     /// Advances the clock, ticking whenever due. Returns the packets sent meanwhile.
-    fn pass(&mut self, time: Duration) -> Vec<Sent> {
+    fn advance(&mut self, time: Duration) -> Vec<Sent> {
         let end = self.now + time;
         while self.swim.deadline() <= end {
             self.now = self.now.max(self.swim.deadline());
@@ -258,12 +267,12 @@ impl Fixture {
     }
 
     /// Drains the broadcast queue and returns each message once.
-    fn told(&mut self) -> Vec<String> {
-        let (mut octets, mut lengths) = (Vec::new(), Vec::new());
-        let mut room = Room::new(60_000, 0, &mut octets, &mut lengths);
-        self.swim.queue.fill(&mut room, 1, |_| {});
+    fn take_broadcasts(&mut self) -> Vec<String> {
+        let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
+        let mut budget = PacketBudget::new(60_000, 0, &mut bytes, &mut lengths);
+        self.swim.queue.fill(&mut budget, 1, |_| {});
         let mut packet = Vec::new();
-        room::write_payload(&mut packet, &[], &octets, &lengths);
+        packet_budget::write_payload(&mut packet, &[], &bytes, &lengths);
         if lengths.is_empty() {
             return Vec::new();
         }
@@ -275,25 +284,25 @@ impl Fixture {
         texts
     }
 
-    fn state(&self, name: &str) -> Option<(State, u32)> {
+    fn state(&self, name: &str) -> Option<(SwimState, u32)> {
         self.swim
             .find(name)
             .map(|(_, state, incarnation)| (state, incarnation))
     }
 
     fn events(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.above.events)
+        std::mem::take(&mut self.delegate.events)
     }
 }
 
 #[test]
 fn same_seed_and_inputs_give_the_same_actions() {
     let run = || {
-        let mut fixture = Fixture::new(Config::lan());
+        let mut fixture = Fixture::new(SwimConfig::lan());
         for name in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
-            fixture.hear(Message::Alive(alive(name, 1)));
+            fixture.receive(Message::Alive(alive(name, 1)));
         }
-        (fixture.pass(Duration::from_secs(60)), fixture.events())
+        (fixture.advance(Duration::from_secs(60)), fixture.events())
     };
     let first = run();
     assert!(first.0.len() > 100 && first.1.len() > 10, "{first:?}");

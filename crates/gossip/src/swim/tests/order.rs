@@ -1,7 +1,7 @@
 //! Tests that duplicated or reordered input does not change the result.
 //!
 //! All accusations of one node use the same incarnation here. With different incarnations the
-//! result depends on timing, which `rumours` tests rule by rule.
+//! result depends on timing, which `state_updates` tests rule by rule.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use super::*;
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// The state and incarnation of each node, by name.
-type Table = BTreeMap<&'static str, Option<(State, u32)>>;
+type Table = BTreeMap<&'static str, Option<(SwimState, u32)>>;
 
 /// What one side of a push/pull reports for the three nodes, in order.
-type Side = [(State, u32); 3];
+type Side = [(SwimState, u32); 3];
 
 fn table(fixture: &Fixture) -> Table {
     let names = NAMES.into_iter().chain(["own"]);
     names.map(|name| (name, fixture.state(name))).collect()
 }
 
-fn take(fixture: &mut Fixture, side: Side) {
+fn merge_side(fixture: &mut Fixture, side: Side) {
     let nodes: Vec<_> = NAMES
         .iter()
         .zip(side)
@@ -35,9 +35,9 @@ fn take(fixture: &mut Fixture, side: Side) {
 fn side(accused: [u32; 3]) -> impl Strategy<Value = Side> {
     accused.map(|accused| {
         prop_oneof![
-            (1_u32..9).prop_map(|incarnation| (State::Alive, incarnation)),
-            Just((State::Suspect, accused)),
-            Just((State::Dead, accused)),
+            (1_u32..9).prop_map(|incarnation| (SwimState::Alive, incarnation)),
+            Just((SwimState::Suspect, accused)),
+            Just((SwimState::Dead, accused)),
         ]
     })
 }
@@ -48,7 +48,7 @@ fn sides() -> impl Strategy<Value = Vec<Side>> {
 }
 
 /// Generates an arbitrary state update about a node.
-fn rumour() -> impl Strategy<Value = (char, &'static str, u32)> {
+fn any_update() -> impl Strategy<Value = (char, &'static str, u32)> {
     let names = prop::sample::select(vec!["a", "b", "c", "own", "new"]);
     (
         prop::sample::select(vec!['A', 'S', 'D', 'L']),
@@ -59,63 +59,63 @@ fn rumour() -> impl Strategy<Value = (char, &'static str, u32)> {
 
 proptest! {
     #[test]
-    fn the_order_of_exchanges_makes_no_difference(sides in sides(), seed in any::<u64>()) {
+    fn push_pull_order_does_not_matter(sides in sides(), seed in any::<u64>()) {
         let mut shuffled = sides.clone();
         let mut random = SmallRng::seed_from_u64(seed);
         for last in (1..shuffled.len()).rev() {
             shuffled.swap(random.random_range(0..=last), last);
         }
-        let mut one = Fixture::with(&NAMES);
-        let mut other = Fixture::with(&NAMES);
+        let mut one = Fixture::with_peers(&NAMES);
+        let mut other = Fixture::with_peers(&NAMES);
         for side in sides {
-            take(&mut one, side);
+            merge_side(&mut one, side);
         }
         for side in shuffled {
-            take(&mut other, side);
+            merge_side(&mut other, side);
         }
         prop_assert_eq!(table(&one), table(&other));
     }
 
     #[test]
-    fn an_exchange_twice_is_as_good_as_once(sides in sides()) {
-        let mut once = Fixture::with(&NAMES);
-        let mut twice = Fixture::with(&NAMES);
+    fn push_pull_is_idempotent(sides in sides()) {
+        let mut once = Fixture::with_peers(&NAMES);
+        let mut twice = Fixture::with_peers(&NAMES);
         for side in sides {
-            take(&mut once, side);
-            take(&mut twice, side);
-            once.told();
-            twice.told();
-            take(&mut twice, side);
+            merge_side(&mut once, side);
+            merge_side(&mut twice, side);
+            once.take_broadcasts();
+            twice.take_broadcasts();
+            merge_side(&mut twice, side);
             prop_assert_eq!(table(&once), table(&twice));
-            prop_assert_eq!(twice.told(), Vec::<String>::new());
+            prop_assert_eq!(twice.take_broadcasts(), Vec::<String>::new());
         }
         prop_assert_eq!(once.events(), twice.events());
     }
 
     #[test]
-    fn a_rumour_twice_is_as_good_as_once(rumours in proptest::collection::vec(rumour(), 1..20)) {
-        let mut fixture = Fixture::with(&NAMES);
+    fn state_update_is_idempotent(rumours in proptest::collection::vec(any_update(), 1..20)) {
+        let mut fixture = Fixture::with_peers(&NAMES);
         for (kind, name, incarnation) in rumours {
-            rumours::rumour(&mut fixture, kind, name, incarnation);
-            fixture.told();
+            state_updates::apply_update(&mut fixture, kind, name, incarnation);
+            fixture.take_broadcasts();
             let before = (table(&fixture), fixture.swim.health_score());
             fixture.events();
-            rumours::rumour(&mut fixture, kind, name, incarnation);
+            state_updates::apply_update(&mut fixture, kind, name, incarnation);
             prop_assert_eq!((table(&fixture), fixture.swim.health_score()), before);
-            prop_assert_eq!(fixture.told(), Vec::<String>::new());
+            prop_assert_eq!(fixture.take_broadcasts(), Vec::<String>::new());
             prop_assert_eq!(fixture.events(), Vec::<String>::new());
         }
     }
 
     #[test]
-    fn two_who_exchange_all_they_know_agree(ours in sides(), theirs in sides()) {
-        let mut one = Fixture::with(&NAMES);
-        let mut other = Fixture::with(&NAMES);
+    fn nodes_converge_after_push_pull(ours in sides(), theirs in sides()) {
+        let mut one = Fixture::with_peers(&NAMES);
+        let mut other = Fixture::with_peers(&NAMES);
         for side in ours {
-            take(&mut one, side);
+            merge_side(&mut one, side);
         }
         for side in theirs {
-            take(&mut other, side);
+            merge_side(&mut other, side);
         }
         for _ in 0..2 {
             exchange(&mut one, &mut other);
@@ -131,17 +131,17 @@ proptest! {
 fn exchange(one: &mut Fixture, other: &mut Fixture) {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     one.swim
-        .write_exchange(false, true, &mut one.above, &mut ours);
+        .write_push_pull(false, true, &mut one.delegate, &mut ours);
     other
         .swim
-        .write_exchange(false, true, &mut other.above, &mut theirs);
-    for (fixture, octets) in [(one, theirs), (other, ours)] {
-        let decoded = crate::wire::StreamMessage::decode(&octets);
+        .write_push_pull(false, true, &mut other.delegate, &mut theirs);
+    for (fixture, bytes) in [(one, theirs), (other, ours)] {
+        let decoded = crate::wire::StreamMessage::decode(&bytes);
         let Ok(crate::wire::StreamMessage::PushPull(mut remote)) = decoded else {
-            panic!("{octets:?} is no exchange");
+            panic!("{bytes:?} is no exchange");
         };
         remote.nodes.retain(|node| node.name != "own");
         let from = address_of("z");
-        fixture.handle(Input::Exchange { from, remote }).unwrap();
+        fixture.handle(Input::PushPull { from, remote }).unwrap();
     }
 }

@@ -1,45 +1,45 @@
 //! Tests of pings, acks, and the handling of nodes that do not respond.
 
 use super::*;
-use crate::wire::{Ack, IndirectPing, Ping, Source};
+use crate::wire::{Ack, IndirectPing, Ping, PingSource};
 
 fn ack(sequence: u32) -> Message<'static> {
     let payload = b"coordinate";
     Message::Ack(Ack { sequence, payload })
 }
 
-fn source(name: &str) -> Source<'_> {
-    Source {
+fn source(name: &str) -> PingSource<'_> {
+    PingSource {
         address: address_of(name),
         node: name,
     }
 }
 
 #[test]
-fn an_answer_tells_the_time_of_the_way_and_heals() {
-    let mut fixture = Fixture::with(&["a"]);
-    fixture.swim.worsen(3);
+fn ack_reports_round_trip_and_improves_health() {
+    let mut fixture = Fixture::with_peers(&["a"]);
+    fixture.swim.degrade_health(3);
     let (name, sequence) = fixture.next_ping();
     assert_eq!(
         fixture.sent(),
         [(address_of("a"), false, vec!["ping a".to_owned()])]
     );
     fixture.now += Duration::from_millis(20);
-    fixture.hear(ack(sequence.wrapping_add(1)));
+    fixture.receive(ack(sequence.wrapping_add(1)));
     assert_eq!(fixture.events(), Vec::<String>::new());
-    fixture.hear(ack(sequence));
-    fixture.hear(ack(sequence));
+    fixture.receive(ack(sequence));
+    fixture.receive(ack(sequence));
     let expected = format!("round trip {name} 20ms {:?}", b"coordinate");
     assert_eq!(fixture.events(), [expected]);
     assert_eq!(fixture.swim.health_score(), 2);
 }
 
 #[test]
-fn without_an_answer_others_and_a_stream_are_tried() {
-    let mut fixture = Fixture::with(&["a", "b", "c", "d", "e"]);
+fn missed_ack_triggers_indirect_and_tcp_pings() {
+    let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     let (name, sequence) = fixture.next_ping();
     fixture.sent();
-    let sent = fixture.pass(Duration::from_millis(500));
+    let sent = fixture.advance(Duration::from_millis(500));
     let ask = format!("ask {name} {} true", address_of(&name));
     let asks: Vec<_> = sent
         .iter()
@@ -51,11 +51,11 @@ fn without_an_answer_others_and_a_stream_are_tried() {
             .all(|(to, checksum, _)| *to != address_of(&name) && !checksum)
     );
     // `sent` cleared the requests along with the packets, so repeat the run to see them.
-    let mut fixture = Fixture::with(&["a", "b", "c", "d", "e"]);
+    let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     assert_eq!(fixture.next_ping(), (name.clone(), sequence));
     fixture.now += Duration::from_millis(500);
     fixture.handle(Input::Tick).unwrap();
-    let request = Request::Ping {
+    let request = StreamRequest::Ping {
         to: address_of(&name),
         node: name,
         sequence,
@@ -70,18 +70,18 @@ fn without_an_answer_others_and_a_stream_are_tried() {
 
 /// A single lost or delayed packet must not cause a warning.
 #[test]
-fn packets_count_as_blocked_only_after_several_answers_over_streams_alone() {
-    let mut fixture = Fixture::with(&["a"]);
+fn only_consecutive_tcp_only_acks_are_counted() {
+    let mut fixture = Fixture::with_peers(&["a"]);
     let mut answered = |stream: bool, packet: bool| {
         let (_, sequence) = fixture.next_ping();
         if stream {
             fixture.handle(Input::StreamAck { sequence }).unwrap();
         }
         if packet {
-            fixture.hear(ack(sequence));
+            fixture.receive(ack(sequence));
         }
         let (_, record) = fixture.swim.members.by_name("a").unwrap();
-        record.streams_only
+        record.tcp_only_acks
     };
     assert_eq!((answered(true, false), answered(true, false)), (1, 2));
     assert_eq!(answered(false, true), 0);
@@ -90,28 +90,32 @@ fn packets_count_as_blocked_only_after_several_answers_over_streams_alone() {
 }
 
 #[test]
-fn a_node_that_hears_nobody_knows_it_before_it_takes_anybody_for_dead() {
-    let mut fixture = Fixture::with(&["a", "b"]);
+fn isolation_is_detected_before_any_node_is_declared_dead() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
     for _ in 0..10 {
         let (_, sequence) = fixture.next_ping();
-        fixture.hear(ack(sequence));
-        assert!(!fixture.swim.is_silent(fixture.now));
+        fixture.receive(ack(sequence));
+        assert!(!fixture.swim.is_isolated(fixture.now));
     }
-    while fixture.swim.nodes().all(|(_, state)| state != State::Dead) {
+    while fixture
+        .swim
+        .nodes()
+        .all(|(_, state)| state != SwimState::Dead)
+    {
         fixture.next_ping();
     }
-    assert!(fixture.swim.is_silent(fixture.now));
+    assert!(fixture.swim.is_isolated(fixture.now));
     // One packet is enough.
-    fixture.hear(ack(0));
-    assert!(!fixture.swim.is_silent(fixture.now));
+    fixture.receive(ack(0));
+    assert!(!fixture.swim.is_isolated(fixture.now));
 }
 
 #[test]
-fn old_peers_are_not_asked_for_what_they_do_not_know() {
-    let mut fixture = Fixture::with(&[]);
+fn old_peers_get_no_tcp_ping_or_nack_request() {
+    let mut fixture = Fixture::with_peers(&[]);
     for name in ["a", "b"] {
         let versions = Versions([1, 2, 2, 2, 5, 4]);
-        fixture.hear(Message::Alive(Alive {
+        fixture.receive(Message::Alive(Alive {
             versions,
             ..alive(name, 1)
         }));
@@ -132,53 +136,53 @@ fn old_peers_are_not_asked_for_what_they_do_not_know() {
 }
 
 #[test]
-fn a_node_that_nobody_reaches_becomes_a_suspect() {
-    let mut fixture = Fixture::with(&["a", "b"]);
+fn unreachable_node_becomes_suspect() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
     let (name, _) = fixture.next_ping();
-    fixture.pass(Duration::from_millis(999));
-    assert_eq!(fixture.state(&name), Some((State::Alive, 1)));
-    fixture.pass(Duration::from_millis(1));
-    assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
+    fixture.advance(Duration::from_millis(999));
+    assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
+    fixture.advance(Duration::from_millis(1));
+    assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     // The helper sent no nack either.
     assert_eq!(fixture.swim.health_score(), 1);
 }
 
 #[test]
-fn a_node_whose_host_says_that_nobody_listens_is_suspected_at_once() {
-    let mut fixture = Fixture::with(&["a", "b"]);
+fn refused_connection_causes_immediate_suspicion() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
     let (name, sequence) = fixture.next_ping();
-    fixture.pass(Duration::from_millis(500));
+    fixture.advance(Duration::from_millis(500));
     let stray = sequence.wrapping_add(1);
     fixture
         .handle(Input::StreamRefused { sequence: stray })
         .unwrap();
-    assert_eq!(fixture.state(&name), Some((State::Alive, 1)));
+    assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
-    assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
+    assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     // The host responded, so the problem is not local.
     assert_eq!(fixture.swim.health_score(), 0);
     // It gets the normal suspicion timeout, and the probe schedule is unchanged.
-    fixture.pass(Duration::from_millis(3_999));
-    assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
-    fixture.pass(Duration::from_millis(1));
-    assert_eq!(fixture.state(&name), Some((State::Dead, 1)));
+    fixture.advance(Duration::from_millis(3_999));
+    assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
+    fixture.advance(Duration::from_millis(1));
+    assert_eq!(fixture.state(&name), Some((SwimState::Dead, 1)));
 }
 
 #[test]
-fn late_answers_whether_direct_or_not_save_a_node() {
+fn late_ack_prevents_suspicion() {
     for stream in [false, true] {
-        let mut fixture = Fixture::with(&["a", "b"]);
-        fixture.swim.worsen(1);
+        let mut fixture = Fixture::with_peers(&["a", "b"]);
+        fixture.swim.degrade_health(1);
         let (name, sequence) = fixture.next_ping();
         // The score doubles the probe interval, but not the timeout of the direct ping.
-        fixture.pass(Duration::from_millis(1_999));
+        fixture.advance(Duration::from_millis(1_999));
         if stream {
             fixture.handle(Input::StreamAck { sequence }).unwrap();
         } else {
-            fixture.hear(ack(sequence));
+            fixture.receive(ack(sequence));
         }
-        fixture.pass(Duration::from_millis(1));
-        assert_eq!(fixture.state(&name), Some((State::Alive, 1)));
+        fixture.advance(Duration::from_millis(1));
+        assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
         assert_eq!(fixture.swim.health_score(), 0);
         assert_eq!(
             fixture.events(),
@@ -189,28 +193,28 @@ fn late_answers_whether_direct_or_not_save_a_node() {
 }
 
 #[test]
-fn missing_nacks_say_that_the_fault_is_here() {
+fn missing_nacks_worsen_health_score() {
     for (nacks, score) in [(0, 3), (1, 2), (3, 0), (9, 0)] {
-        let mut fixture = Fixture::with(&["a", "b", "c", "d", "e"]);
+        let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
         let (name, sequence) = fixture.next_ping();
-        fixture.hear(Message::Nack { sequence });
-        fixture.pass(Duration::from_millis(600));
-        fixture.hear(Message::Nack {
+        fixture.receive(Message::Nack { sequence });
+        fixture.advance(Duration::from_millis(600));
+        fixture.receive(Message::Nack {
             sequence: sequence.wrapping_add(9),
         });
         for _ in 0..nacks {
-            fixture.hear(Message::Nack { sequence });
+            fixture.receive(Message::Nack { sequence });
         }
-        fixture.pass(Duration::from_millis(400));
-        assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
+        fixture.advance(Duration::from_millis(400));
+        assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
         assert_eq!(fixture.swim.health_score(), score, "{nacks} nacks");
     }
 }
 
 #[test]
-fn the_health_score_ends_at_seven_and_stretches_probes() {
-    let mut fixture = Fixture::with(&["a"]);
-    fixture.swim.worsen(100);
+fn health_score_is_capped_and_scales_probe_interval() {
+    let mut fixture = Fixture::with_peers(&["a"]);
+    fixture.swim.degrade_health(100);
     assert_eq!(fixture.swim.health_score(), 7);
     fixture.next_ping();
     assert_eq!(
@@ -220,9 +224,9 @@ fn the_health_score_ends_at_seven_and_stretches_probes() {
 }
 
 #[test]
-fn a_suspect_is_told_of_it_with_the_ping() {
-    let mut fixture = Fixture::with(&["a"]);
-    fixture.hear(Message::Suspect(accusation("a", 1, "b")));
+fn ping_to_suspect_carries_the_suspicion() {
+    let mut fixture = Fixture::with_peers(&["a"]);
+    fixture.receive(Message::Suspect(accusation("a", 1, "b")));
     fixture.swim.queue.prune(0);
     fixture.next_ping();
     let expected = ["ping a".to_owned(), "suspect a 1 own".to_owned()];
@@ -230,26 +234,26 @@ fn a_suspect_is_told_of_it_with_the_ping() {
 }
 
 #[test]
-fn a_ping_for_this_node_or_for_nobody_is_answered_and_no_other() {
+fn only_pings_for_this_node_or_unnamed_are_acked() {
     let from = address_of("a");
     for (name, answered) in [("own", true), ("", true), ("a", false)] {
-        let mut fixture = Fixture::with(&["a"]);
-        fixture.above.payload = vec![1, 2];
+        let mut fixture = Fixture::with_peers(&["a"]);
+        fixture.delegate.payload = vec![1, 2];
         let ping = Ping {
             sequence: 9,
             node: name,
             source: None,
         };
-        fixture.hear_from(from, Message::Ping(ping));
+        fixture.receive_from(from, Message::Ping(ping));
         let expected = answered.then(|| (from, false, vec!["ack 9 [1, 2]".to_owned()]));
         assert_eq!(fixture.sent(), Vec::from_iter(expected), "{name:?}");
     }
 }
 
 #[test]
-fn answers_go_to_members_or_back_and_nowhere_else() {
+fn acks_go_to_a_member_or_the_packet_origin() {
     let from = "192.0.2.1:99".parse().unwrap();
-    let victim = Some(Source {
+    let victim = Some(PingSource {
         address: "198.51.100.7:53".parse().unwrap(),
         node: "a",
     });
@@ -260,14 +264,14 @@ fn answers_go_to_members_or_back_and_nowhere_else() {
         // An unknown node.
         (Some(source("x")), from),
     ] {
-        let mut fixture = Fixture::with(&["a"]);
-        fixture.hear(Message::Alive(alive("b", 1)));
+        let mut fixture = Fixture::with_peers(&["a"]);
+        fixture.receive(Message::Alive(alive("b", 1)));
         let ping = Ping {
             sequence: 9,
             node: "own",
             source,
         };
-        fixture.hear_from(from, Message::Ping(ping));
+        fixture.receive_from(from, Message::Ping(ping));
         let mut texts = vec!["ack 9 []".to_owned()];
         // Only members get broadcasts with the ack.
         texts.extend((expected != from).then(|| "alive b 1".to_owned()));
@@ -275,7 +279,7 @@ fn answers_go_to_members_or_back_and_nowhere_else() {
     }
 }
 
-fn ask(sequence: u32, node: &str, nack: bool) -> Message<'_> {
+fn indirect_ping(sequence: u32, node: &str, nack: bool) -> Message<'_> {
     Message::IndirectPing(IndirectPing {
         sequence,
         target: address_of(node),
@@ -286,67 +290,67 @@ fn ask(sequence: u32, node: &str, nack: bool) -> Message<'_> {
 }
 
 #[test]
-fn who_asks_for_a_ping_gets_its_answer() {
-    let mut fixture = Fixture::with(&["a", "b"]);
-    fixture.hear(ask(77, "b", true));
+fn indirect_ping_ack_is_relayed() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
+    fixture.receive(indirect_ping(77, "b", true));
     assert_eq!(
         fixture.sent(),
         [(address_of("b"), false, vec!["ping b".to_owned()])]
     );
     let sequence = fixture.swim.probes.sequence;
     assert_ne!(sequence, 77);
-    fixture.hear(ack(sequence));
-    fixture.hear(ack(sequence));
+    fixture.receive(ack(sequence));
+    fixture.receive(ack(sequence));
     let answer = vec!["ack 77 []".to_owned()];
     assert_eq!(fixture.sent(), [(address_of("a"), false, answer)]);
-    let sent = fixture.pass(Duration::from_secs(1));
+    let sent = fixture.advance(Duration::from_secs(1));
     assert!(!format!("{sent:?}").contains("nack"), "{sent:?}");
 }
 
 #[test]
-fn who_asks_for_a_ping_is_told_of_silence_if_it_wants_to() {
+fn indirect_ping_timeout_sends_nack_if_requested() {
     for nack in [true, false] {
-        let mut fixture = Fixture::with(&["a", "b"]);
-        fixture.hear(ask(77, "b", nack));
+        let mut fixture = Fixture::with_peers(&["a", "b"]);
+        fixture.receive(indirect_ping(77, "b", nack));
         fixture.sent();
         let sequence = fixture.swim.probes.sequence;
-        let sent = fixture.pass(Duration::from_millis(500));
+        let sent = fixture.advance(Duration::from_millis(500));
         let answer = (address_of("a"), false, vec!["nack 77".to_owned()]);
         assert_eq!(sent.contains(&answer), nack, "{sent:?}");
         // Too late.
-        fixture.hear(ack(sequence));
+        fixture.receive(ack(sequence));
         assert_eq!(fixture.sent(), []);
     }
 }
 
 #[test]
-fn pings_for_others_are_bounded_and_the_oldest_goes() {
-    let mut fixture = Fixture::with(&["a", "b"]);
-    fixture.hear(ask(0, "b", true));
+fn relayed_pings_are_bounded_and_evict_the_oldest() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
+    fixture.receive(indirect_ping(0, "b", true));
     let first = fixture.swim.probes.sequence;
     for sequence in 1..=1_024 {
-        fixture.hear(ask(sequence, "b", true));
+        fixture.receive(indirect_ping(sequence, "b", true));
     }
     fixture.sent();
-    assert_eq!(fixture.swim.probes.waiting(), 1_024);
-    fixture.hear(ack(first));
+    assert_eq!(fixture.swim.probes.relayed_count(), 1_024);
+    fixture.receive(ack(first));
     assert_eq!(fixture.sent(), []);
-    fixture.hear(ack(first.wrapping_add(1)));
+    fixture.receive(ack(first.wrapping_add(1)));
     assert_eq!(fixture.sent().len(), 1);
-    let sent = fixture.pass(Duration::from_millis(500));
+    let sent = fixture.advance(Duration::from_millis(500));
     let nacks = sent
         .iter()
         .filter(|(_, _, texts)| texts[0].starts_with("nack"));
     assert_eq!(nacks.count(), 1_023);
-    assert_eq!(fixture.swim.probes.waiting(), 0);
+    assert_eq!(fixture.swim.probes.relayed_count(), 0);
 }
 
 #[test]
-fn pings_to_nobodys_address_are_not_sent() {
-    let mut fixture = Fixture::with(&["a"]);
+fn invalid_addresses_are_not_pinged() {
+    let mut fixture = Fixture::with_peers(&["a"]);
     for target in ["0.0.0.0:1", "224.0.0.1:1", "255.255.255.255:1"] {
         let target = target.parse().unwrap();
-        fixture.hear(Message::IndirectPing(IndirectPing {
+        fixture.receive(Message::IndirectPing(IndirectPing {
             sequence: 1,
             target,
             node: "b",
@@ -354,19 +358,22 @@ fn pings_to_nobodys_address_are_not_sent() {
             source: None,
         }));
     }
-    assert_eq!((fixture.sent(), fixture.swim.probes.waiting()), (vec![], 0));
+    assert_eq!(
+        (fixture.sent(), fixture.swim.probes.relayed_count()),
+        (vec![], 0)
+    );
 }
 
 #[test]
-fn a_probe_time_out_as_long_as_the_interval_only_skips_the_others() {
-    let config = Config {
+fn timeout_equal_to_interval_skips_indirect_pings() {
+    let config = SwimConfig {
         probe_timeout: Duration::from_secs(1),
-        ..Config::lan()
+        ..SwimConfig::lan()
     };
     let mut fixture = Fixture::configured(config, &["a", "b"]);
     let (name, _) = fixture.next_ping();
     fixture.sent();
-    let sent = fixture.pass(Duration::from_secs(1));
-    assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
+    let sent = fixture.advance(Duration::from_secs(1));
+    assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     assert!(!format!("{sent:?}").contains("ask"), "{sent:?}");
 }

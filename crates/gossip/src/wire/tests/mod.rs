@@ -17,8 +17,8 @@ fn encode(message: &Message<'_>) -> Vec<u8> {
     out
 }
 
-fn settings(label: &str) -> Settings {
-    Settings {
+fn settings(label: &str) -> WireSettings {
+    WireSettings {
         label: label.as_bytes().into(),
         compress: true,
         verify_incoming: true,
@@ -26,12 +26,12 @@ fn settings(label: &str) -> Settings {
     }
 }
 
-fn key(octet: u8) -> Key {
-    Key::new(&[octet; 32]).unwrap()
+fn key(byte: u8) -> Key {
+    Key::new(&[byte; 32]).unwrap()
 }
 
-fn keyring(octet: u8) -> Arc<Keyring> {
-    Arc::new(Keyring::new(key(octet)))
+fn keyring(byte: u8) -> Arc<Keyring> {
+    Arc::new(Keyring::new(key(byte)))
 }
 
 fn alive<'a>() -> Alive<'a> {

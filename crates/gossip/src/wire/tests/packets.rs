@@ -4,18 +4,18 @@ use proptest::prelude::*;
 use super::*;
 use crate::wire::encryption::Ciphers;
 
-fn codec(label: &str, keyring: Option<Arc<Keyring>>) -> Codec {
-    Codec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)))
+fn codec(label: &str, keyring: Option<Arc<Keyring>>) -> PacketCodec {
+    PacketCodec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)))
 }
 
 /// Decodes a datagram, and returns the outcome and each message re-encoded.
-fn open(codec: &mut Codec, datagram: &[u8]) -> (Result<(), DropReason>, Vec<Vec<u8>>) {
+fn open(codec: &mut PacketCodec, datagram: &[u8]) -> (Result<(), DropReason>, Vec<Vec<u8>>) {
     let mut messages = Vec::new();
     let outcome = codec.open(datagram, &mut |message| messages.push(encode(&message)));
     (outcome, messages)
 }
 
-fn seal(codec: &mut Codec, payload: &[u8], checksum: bool) -> Vec<u8> {
+fn seal(codec: &mut PacketCodec, payload: &[u8], checksum: bool) -> Vec<u8> {
     let mut datagram = b"something old".to_vec();
     codec.seal(payload, checksum, &mut datagram);
     datagram
@@ -41,7 +41,7 @@ fn compressed(payload: &[u8]) -> Vec<u8> {
     out
 }
 
-fn checked(content: &[u8]) -> Vec<u8> {
+fn with_checksum(content: &[u8]) -> Vec<u8> {
     [&[12], &crc32fast::hash(content).to_be_bytes()[..], content].concat()
 }
 
@@ -50,20 +50,20 @@ fn malformed(reason: &'static str) -> Result<(), DropReason> {
 }
 
 #[test]
-fn layers_are_opened_in_their_order() {
+fn layers_are_decoded_in_order() {
     let inner = compound(&[&ping(1), &compressed(&ping(2)), &ping(3)]);
     let mut codec = codec("", None);
-    for content in [inner.clone(), checked(&inner)] {
+    for content in [inner.clone(), with_checksum(&inner)] {
         let opened = open(&mut codec, &content);
         assert_eq!(opened, (Ok(()), vec![ping(1), ping(2), ping(3)]));
     }
     let plain = compound(&[&ping(1), &ping(2)]);
-    let opened = open(&mut codec, &checked(&compressed(&plain)));
+    let opened = open(&mut codec, &with_checksum(&compressed(&plain)));
     assert_eq!(opened, (Ok(()), vec![ping(1), ping(2)]));
 }
 
 #[test]
-fn a_layer_in_the_wrong_place_is_refused() {
+fn misplaced_layer_is_rejected() {
     let mut codec = codec("", None);
     let mut open = |content: &[u8]| open(&mut codec, content);
     let once = compressed(&ping(1));
@@ -73,14 +73,14 @@ fn a_layer_in_the_wrong_place_is_refused() {
     let twice = compound(&[&compound(&[&ping(1)])]);
     assert_eq!(open(&twice), (malformed("nested compound"), vec![]));
     let checksum = malformed("message type is not supported on packets");
-    let check = checked(&ping(1));
+    let check = with_checksum(&ping(1));
     assert_eq!(open(&compound(&[&check])), (checksum, vec![]));
     assert_eq!(open(&compressed(&check)), (checksum, vec![]));
-    assert_eq!(open(&checked(&check)), (checksum, vec![]));
+    assert_eq!(open(&with_checksum(&check)), (checksum, vec![]));
 }
 
 #[test]
-fn parts_beside_a_malformed_one_are_handed_over() {
+fn intact_parts_are_delivered_despite_a_malformed_one() {
     let mut codec = codec("", None);
     let whole = compound(&[&ping(1), &[], &[200], &ping(2)]);
     let expected = (malformed("message without a type"), vec![ping(1), ping(2)]);
@@ -91,12 +91,12 @@ fn parts_beside_a_malformed_one_are_handed_over() {
 }
 
 #[test]
-fn a_compound_with_cut_lengths_has_no_effect() {
+fn compound_with_truncated_lengths_delivers_nothing() {
     let mut codec = codec("", None);
     let whole = compound(&[&ping(1), &ping(2)]);
     let lengths = malformed("lengths of a compound are cut");
-    for octets in 1..6 {
-        assert_eq!(open(&mut codec, &whole[..octets]), (lengths, vec![]));
+    for bytes in 1..6 {
+        assert_eq!(open(&mut codec, &whole[..bytes]), (lengths, vec![]));
     }
     let parts = malformed("parts of a compound are cut");
     assert_eq!(open(&mut codec, &whole[..6]), (parts, vec![]));
@@ -107,14 +107,14 @@ fn a_compound_with_cut_lengths_has_no_effect() {
 fn a_compound_has_255_parts_at_most() {
     let mut codec = codec("", None);
     let ping = ping(1);
-    let whole = compound(&vec![ping.as_slice(); PARTS_MAX]);
+    let whole = compound(&vec![ping.as_slice(); MAX_PARTS]);
     let datagram = seal(&mut codec, &whole, true);
     assert_eq!(open(&mut codec, &datagram), (Ok(()), vec![ping; 255]));
 }
 
 #[test]
-fn compressed_parts_inflate_to_64_kib_all_together() {
-    let user = |octets: usize| [&[8][..], &vec![7; octets - 1]].concat();
+fn decompression_is_limited_to_64_kib_per_packet() {
+    let user = |bytes: usize| [&[8][..], &vec![7; bytes - 1]].concat();
     let (half, more) = (user(32 << 10), user((32 << 10) + 1));
     let mut codec = codec("", None);
     let mut open = |parts: [&[u8]; 2]| {
@@ -132,7 +132,7 @@ fn compressed_parts_inflate_to_64_kib_all_together() {
 fn a_wrong_checksum_drops_the_packet() {
     let mut codec = codec("", None);
     let mut datagram = seal(&mut codec, &ping(1), true);
-    assert_eq!(datagram, checked(&ping(1)));
+    assert_eq!(datagram, with_checksum(&ping(1)));
     datagram[3] ^= 1;
     assert_eq!(open(&mut codec, &datagram).0, Err(DropReason::Checksum));
     let cut = malformed("checksum is cut");
@@ -140,7 +140,7 @@ fn a_wrong_checksum_drops_the_packet() {
 }
 
 #[test]
-fn a_label_must_be_there_exactly_if_the_pool_has_one() {
+fn packet_label_must_match_the_pool() {
     let payload = ping(1);
     let mut blue = codec("blue", None);
     let datagram = seal(&mut blue, &payload, false);
@@ -150,15 +150,15 @@ fn a_label_must_be_there_exactly_if_the_pool_has_one() {
     assert_eq!(open(&mut codec("", None), &datagram), label);
     assert_eq!(open(&mut codec("blu", None), &datagram), label);
     assert_eq!(open(&mut blue, &payload), label);
-    for octets in 0..6 {
-        assert_eq!(open(&mut blue, &datagram[..octets]), label, "{octets}");
+    for bytes in 0..6 {
+        assert_eq!(open(&mut blue, &datagram[..bytes]), label, "{bytes}");
     }
     let empty = [&[0xf4, 0], payload.as_slice()].concat();
     assert_eq!(open(&mut codec("", None), &empty), label);
 }
 
 #[test]
-fn a_label_is_authenticated_with_the_text() {
+fn label_is_authenticated() {
     let mut blue = codec("blue", Some(keyring(1)));
     let mut datagram = seal(&mut blue, &ping(1), false);
     assert_eq!(open(&mut blue, &datagram).0, Ok(()));
@@ -168,9 +168,9 @@ fn a_label_is_authenticated_with_the_text() {
 }
 
 #[test]
-fn any_installed_key_opens_and_the_primary_seals() {
+fn any_key_decrypts_and_the_primary_encrypts() {
     let pool = Arc::new(ArcSwapOption::new(Some(keyring(1))));
-    let mut ours = Codec::new(settings(""), pool.clone());
+    let mut ours = PacketCodec::new(settings(""), pool.clone());
     let mut first = codec("", Some(keyring(1)));
     let mut second = codec("", Some(keyring(2)));
     let (one, two) = (
@@ -202,28 +202,28 @@ fn any_installed_key_opens_and_the_primary_seals() {
 }
 
 #[test]
-fn nothing_but_the_sealed_octets_opens() {
+fn tampered_or_truncated_ciphertext_is_rejected() {
     let mut codec = codec("", Some(keyring(1)));
     let datagram = seal(&mut codec, &ping(1), true);
-    for place in 0..datagram.len() {
+    for index in 0..datagram.len() {
         let mut changed = datagram.clone();
-        changed[place] ^= 0x80;
+        changed[index] ^= 0x80;
         let opened = open(&mut codec, &changed);
-        assert_eq!(opened, (Err(DropReason::Key), vec![]), "{place}");
-        let opened = open(&mut codec, &datagram[..place]);
-        assert_eq!(opened, (Err(DropReason::Key), vec![]), "{place}");
+        assert_eq!(opened, (Err(DropReason::Key), vec![]), "{index}");
+        let opened = open(&mut codec, &datagram[..index]);
+        assert_eq!(opened, (Err(DropReason::Key), vec![]), "{index}");
     }
 }
 
 #[test]
-fn plain_packets_pass_while_a_pool_turns_encryption_on() {
-    let lenient = Settings {
+fn plaintext_is_accepted_while_encryption_is_rolled_out() {
+    let lenient = WireSettings {
         verify_incoming: false,
         verify_outgoing: false,
         ..settings("")
     };
     let pool = Arc::new(ArcSwapOption::new(Some(keyring(1))));
-    let mut lenient = Codec::new(lenient, pool);
+    let mut lenient = PacketCodec::new(lenient, pool);
     let mut strict = codec("", Some(keyring(1)));
     let plain = seal(&mut lenient, &ping(1), false);
     assert_eq!(plain, ping(1));
@@ -234,7 +234,7 @@ fn plain_packets_pass_while_a_pool_turns_encryption_on() {
 }
 
 #[test]
-fn padding_of_version_0_is_taken_off() {
+fn version_0_padding_is_removed() {
     let ciphers = Ciphers::new(Some(&keyring(1)));
     let mut sealed = Vec::new();
     ciphers.seal(b"", &mut sealed, |out| {
@@ -247,7 +247,7 @@ fn padding_of_version_0_is_taken_off() {
 }
 
 #[test]
-fn the_layers_lengthen_a_packet_by_no_more_than_is_said() {
+fn overhead_matches_the_added_bytes() {
     for label in ["", "blue"] {
         for keyring in [None, Some(keyring(1))] {
             let mut codec = codec(label, keyring);
@@ -263,15 +263,15 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_payload_is_opened_as_it_was_sealed(
+    fn seal_and_open_round_trip(
         parts in prop::collection::vec(prop::collection::vec(0..4u8, 1..200), 0..20),
         checksum: bool, compress: bool, keyed: bool, label in "[a-z]{0,9}",
     ) {
         let parts: Vec<_> = parts.into_iter().map(|part| [vec![8], part].concat()).collect();
         let slices: Vec<_> = parts.iter().map(Vec::as_slice).collect();
-        let settings = Settings { compress, ..settings(&label) };
+        let settings = WireSettings { compress, ..settings(&label) };
         let pool = Arc::new(ArcSwapOption::new(keyed.then(|| keyring(1))));
-        let mut codec = Codec::new(settings, pool);
+        let mut codec = PacketCodec::new(settings, pool);
         let datagram = seal(&mut codec, &compound(&slices), checksum);
         prop_assert_eq!(open(&mut codec, &datagram), (Ok(()), parts));
     }

@@ -2,8 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn push_pull(nodes: usize, user_octets: usize) -> Vec<u8> {
-    let node = NodeState {
+fn push_pull(nodes: usize, user_bytes: usize) -> Vec<u8> {
+    let node = PushPullNode {
         name: "s1",
         address: "127.0.0.9:8301".parse().unwrap(),
         meta: &[0xff, 0x80],
@@ -15,7 +15,7 @@ fn push_pull(nodes: usize, user_octets: usize) -> Vec<u8> {
     StreamMessage::PushPull(PushPull {
         join: true,
         nodes: vec![node; nodes],
-        user_state: &vec![7; user_octets],
+        user_state: &vec![7; user_bytes],
     })
     .encode(&mut out);
     out
@@ -24,11 +24,11 @@ fn push_pull(nodes: usize, user_octets: usize) -> Vec<u8> {
 /// Pushes the bytes in chunks. Returns the content and how many bytes were needed.
 fn assemble(
     mut assembler: Assembler,
-    octets: &[u8],
+    bytes: &[u8],
     piece: usize,
 ) -> Result<Option<(Vec<u8>, usize)>, DropReason> {
     let mut pushed = 0;
-    for piece in octets.chunks(piece) {
+    for piece in bytes.chunks(piece) {
         pushed += piece.len();
         if let Some(plain) = assembler.push(piece)? {
             return Ok(Some((plain.to_vec(), pushed)));
@@ -41,8 +41,8 @@ fn plain() -> Assembler {
     Assembler::new(settings(""), None)
 }
 
-fn keyed(octet: u8) -> Assembler {
-    Assembler::new(settings(""), Some(&keyring(octet)))
+fn keyed(byte: u8) -> Assembler {
+    Assembler::new(settings(""), Some(&keyring(byte)))
 }
 
 fn malformed<T>(reason: &'static str) -> Result<T, DropReason> {
@@ -50,7 +50,7 @@ fn malformed<T>(reason: &'static str) -> Result<T, DropReason> {
 }
 
 #[test]
-fn the_end_of_a_stream_is_known_from_its_content() {
+fn stream_end_is_detected_from_content() {
     let mut ack = Vec::new();
     let message = Ack {
         sequence: 1,
@@ -68,7 +68,7 @@ fn the_end_of_a_stream_is_known_from_its_content() {
     ] {
         for compress in [false, true] {
             for keyring in [None, Some(keyring(1))] {
-                let settings = Settings {
+                let settings = WireSettings {
                     compress,
                     ..settings("blue")
                 };
@@ -83,7 +83,7 @@ fn the_end_of_a_stream_is_known_from_its_content() {
 }
 
 #[test]
-fn what_arrives_after_the_end_changes_nothing() {
+fn input_after_the_end_is_ignored() {
     let content = push_pull(1, 1);
     let mut assembler = plain();
     for _ in 0..2 {
@@ -104,7 +104,7 @@ fn streams_are_compressed_even_if_they_grow() {
 }
 
 #[test]
-fn encryption_must_be_as_it_is_configured() {
+fn stream_encryption_must_match_configuration() {
     let content = push_pull(1, 1);
     let sealed = seal_stream(&content, &settings(""), Some(&keyring(1)));
     let here = "remote state is encrypted and encryption is not configured";
@@ -112,16 +112,16 @@ fn encryption_must_be_as_it_is_configured() {
     let there = "encryption is configured but remote state is not encrypted";
     assert_eq!(assemble(keyed(1), &content, 1), malformed(there));
     assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
-    let lenient = Settings {
+    let lenient = WireSettings {
         verify_incoming: false,
         verify_outgoing: false,
         ..settings("")
     };
     let ours = seal_stream(&content, &lenient, Some(&keyring(1)));
     assert_eq!(ours, seal_stream(&content, &lenient, None));
-    for octets in [ours, sealed] {
+    for bytes in [ours, sealed] {
         let assembler = Assembler::new(lenient.clone(), Some(&keyring(1)));
-        let (opened, _) = assemble(assembler, &octets, 7).unwrap().unwrap();
+        let (opened, _) = assemble(assembler, &bytes, 7).unwrap().unwrap();
         assert_eq!(opened, content);
     }
 }
@@ -143,7 +143,7 @@ fn the_length_and_the_label_of_a_stream_are_authenticated() {
 }
 
 #[test]
-fn a_label_must_be_there_exactly_if_the_pool_has_one() {
+fn stream_label_must_match_the_pool() {
     let content = push_pull(1, 1);
     let sealed = seal_stream(&content, &settings("blue"), None);
     assert_eq!(assemble(plain(), &sealed, 1), Err(DropReason::Label));
@@ -157,7 +157,7 @@ fn a_label_must_be_there_exactly_if_the_pool_has_one() {
 }
 
 #[test]
-fn what_is_too_long_is_refused_before_it_is_read() {
+fn oversized_stream_is_rejected_before_it_is_read() {
     let too_long = malformed("remote node state is larger than the limit of 20 MiB");
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x01"), too_long);
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x00"), Ok(None));
@@ -165,20 +165,20 @@ fn what_is_too_long_is_refused_before_it_is_read() {
     assert_eq!(plain().push(b"\x09\x81\xa3Buf\xdb\x01\x40\x00\x00"), limit);
     assert_eq!(plain().push(b"\x00\x81\xa4Node\xdb\x00\x01\x00\x00"), limit);
     let head = b"\x06\x81\xa5Nodes\x01\x81\xa4Meta\xdb";
-    let node = |octets: u32| [&head[..], &octets.to_be_bytes()].concat();
+    let node = |bytes: u32| [&head[..], &bytes.to_be_bytes()].concat();
     assert_eq!(plain().push(&node(20 << 20)), limit);
     assert_eq!(plain().push(&node(19 << 20)), Ok(None));
 }
 
 #[test]
-fn content_within_a_layer_must_be_whole() {
+fn truncated_content_inside_a_layer_is_rejected() {
     let content = push_pull(2, 9);
-    for octets in 1..content.len() {
+    for bytes in 1..content.len() {
         for keyring in [None, Some(keyring(1))] {
-            let sealed = seal_stream(&content[..octets], &settings(""), keyring.as_ref());
+            let sealed = seal_stream(&content[..bytes], &settings(""), keyring.as_ref());
             let assembler = Assembler::new(settings(""), keyring.as_ref());
             let outcome = assemble(assembler, &sealed, usize::MAX);
-            assert_eq!(outcome, Err(Assembler::cut()), "{octets}");
+            assert_eq!(outcome, Err(Assembler::truncated()), "{bytes}");
         }
     }
     let twice = seal_stream(
@@ -193,22 +193,14 @@ fn content_within_a_layer_must_be_whole() {
 }
 
 #[test]
-fn a_stream_that_stops_is_neither_complete_nor_dropped() {
+fn partial_stream_waits_for_more_input() {
     let content = push_pull(2, 9);
     let sealed = seal_stream(&content, &settings(""), Some(&keyring(1)));
-    for octets in 0..content.len() {
-        assert_eq!(
-            assemble(plain(), &content[..octets], 3),
-            Ok(None),
-            "{octets}"
-        );
+    for bytes in 0..content.len() {
+        assert_eq!(assemble(plain(), &content[..bytes], 3), Ok(None), "{bytes}");
     }
-    for octets in 0..sealed.len() {
-        assert_eq!(
-            assemble(keyed(1), &sealed[..octets], 3),
-            Ok(None),
-            "{octets}"
-        );
+    for bytes in 0..sealed.len() {
+        assert_eq!(assemble(keyed(1), &sealed[..bytes], 3), Ok(None), "{bytes}");
     }
 }
 
@@ -216,12 +208,12 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_stream_is_the_same_however_it_arrives(
-        nodes in 0..20_usize, user_octets in 0..3_000_usize, piece in 1..4_000_usize,
+    fn chunking_does_not_affect_the_result(
+        nodes in 0..20_usize, user_bytes in 0..3_000_usize, piece in 1..4_000_usize,
         compress: bool, is_keyed: bool, cut in any::<prop::sample::Index>(),
     ) {
-        let content = push_pull(nodes, user_octets);
-        let settings = Settings { compress, ..settings("") };
+        let content = push_pull(nodes, user_bytes);
+        let settings = WireSettings { compress, ..settings("") };
         let keyring = is_keyed.then(|| keyring(1));
         let sealed = seal_stream(&content, &settings, keyring.as_ref());
         let assembler = || Assembler::new(settings.clone(), keyring.as_ref());

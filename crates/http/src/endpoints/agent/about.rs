@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::json::Json;
 use crate::routes::Routes;
@@ -23,17 +23,17 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 500: the agent is stopping.
-async fn host(State(app): State<Shared>) -> Result<Response, ApiError> {
+async fn host(State(app): State<SharedApp>) -> Result<Response, ApiError> {
     let control = app.control.clone();
     // This reads many files, so keep it off the async workers.
-    let machine = tokio::task::spawn_blocking(move || control.machine()).await;
-    let machine = machine.map_err(|_| ApiError::internal("agent is stopping").retry())?;
-    Ok(Json(machine).into_response())
+    let info = tokio::task::spawn_blocking(move || control.host_info()).await;
+    let info = info.map_err(|_| ApiError::internal("agent is stopping").with_retry_after())?;
+    Ok(Json(info).into_response())
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Program<'a> {
+struct VersionResponse<'a> {
     #[serde(rename = "SHA")]
     sha: &'a str,
     build_date: &'a str,
@@ -45,13 +45,13 @@ struct Program<'a> {
 /// `GET /v1/agent/version`: Returns the version, revision and build date of the binary.
 ///
 /// Answer: object.
-async fn version(State(app): State<Shared>) -> Response {
+async fn version(State(app): State<SharedApp>) -> Response {
     let description = app.control.description();
-    let shown = Program {
+    let view = VersionResponse {
         sha: &description.revision,
         build_date: &description.build_date,
         human_version: &description.version,
         fips: "",
     };
-    Json(shown).into_response()
+    Json(view).into_response()
 }

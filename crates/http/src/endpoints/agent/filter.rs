@@ -4,24 +4,27 @@ use axum::response::Response;
 
 use herald_api::filter::{Filter, FilterError, RowKind};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::query::Query;
 
 /// Parses `?filter=`. Returns `None` if it is missing or empty.
-pub(crate) fn filter_of(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
-    let text = query.get_filled("filter");
+pub(crate) fn parse_filter(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
+    let text = query.get_non_empty("filter");
     text.map(|text| Filter::parse(text, rows)).transpose()
 }
 
 /// Builds a response with `write`, on a separate thread if the filter is expensive to evaluate.
-pub(crate) async fn in_turn_if_costly(
-    app: &Shared,
+pub(crate) async fn respond_filtered(
+    app: &SharedApp,
     filter: Option<Filter>,
     write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
 ) -> Result<Response, ApiError> {
-    if filter.as_ref().is_some_and(Filter::is_costly) {
-        return Ok(app.turns.run(move || write(filter.as_ref())).await?);
+    if filter.as_ref().is_some_and(Filter::is_expensive) {
+        return Ok(app
+            .encode_limiter
+            .run(move || write(filter.as_ref()))
+            .await?);
     }
     Ok(write(filter.as_ref()))
 }

@@ -11,9 +11,9 @@ use herald_local::{Health, Local, LocalState};
 use herald_types::Service;
 
 use super::shape::AgentCheck;
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
-use crate::extract::Tail;
+use crate::extract::PathTail;
 use crate::json::Json;
 use crate::query::Query;
 use crate::routes::Routes;
@@ -24,8 +24,8 @@ const REASON: HeaderName = HeaderName::from_static("x-consul-reason");
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        .read_below("/v1/agent/health/service/id/", by_id)
-        .read_below("/v1/agent/health/service/name/", by_name)
+        .read_prefix("/v1/agent/health/service/id/", by_id)
+        .read_prefix("/v1/agent/health/service/name/", by_name)
 }
 
 /// Health of one instance.
@@ -39,15 +39,15 @@ struct ServiceHealth<'a> {
 
 impl<'a> ServiceHealth<'a> {
     fn new(local: &'a Local, state: &'a LocalState, service: &'a Service) -> Self {
-        let checks = state.checks_deciding(&service.id);
+        let checks = state.checks_affecting(&service.id);
         let node = local.node_name().as_str();
-        let shown = checks
+        let view = checks
             .into_iter()
-            .map(|check| AgentCheck::new(node, check).in_health());
+            .map(|check| AgentCheck::new(node, check).into_health_form());
         Self {
             aggregated_status: state.health(&service.id).as_str(),
             service: Some(AgentService::new(service)),
-            checks: Some(shown.collect()),
+            checks: Some(view.collect()),
         }
     }
 }
@@ -64,10 +64,10 @@ impl<'a> ServiceHealth<'a> {
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
 /// the service is in maintenance. These responses have the same body as a 200.
 async fn by_id(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     query: Query,
     headers: HeaderMap,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<Response, ApiError> {
     if id.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing serviceID"));
@@ -82,12 +82,17 @@ async fn by_id(
             checks: None,
         };
         let reason = format!("ServiceId {id} not found");
-        return Ok(answer(StatusCode::NOT_FOUND, reason, text, unknown));
+        return Ok(health_response(
+            StatusCode::NOT_FOUND,
+            reason,
+            text,
+            unknown,
+        ));
     };
     let health = state.health(&service.id);
-    let shown = ServiceHealth::new(&app.local, &state, &service);
+    let view = ServiceHealth::new(&app.local, &state, &service);
     let word = health.as_str().to_owned();
-    Ok(answer(status(health), word, text, shown))
+    Ok(health_response(status_code(health), word, text, view))
 }
 
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
@@ -102,10 +107,10 @@ async fn by_id(
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
 /// the service is in maintenance. These responses have the same body as a 200.
 async fn by_name(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     query: Query,
     headers: HeaderMap,
-    Tail(name): Tail,
+    PathTail(name): PathTail,
 ) -> Result<Response, ApiError> {
     if name.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing service Name"));
@@ -121,28 +126,33 @@ async fn by_name(
         .map(|service| state.health(&service.id))
         .max();
     let (status, reason) = match worst {
-        Some(worst) => (status(worst), worst.as_str().to_owned()),
+        Some(worst) => (status_code(worst), worst.as_str().to_owned()),
         None => (
             StatusCode::NOT_FOUND,
             format!("ServiceName {name} Not Found"),
         ),
     };
-    let shown: Vec<_> = instances
+    let view: Vec<_> = instances
         .into_iter()
         .map(|service| ServiceHealth::new(&app.local, &state, service))
         .collect();
-    Ok(answer(status, reason, text, shown))
+    Ok(health_response(status, reason, text, view))
 }
 
-/// Builds the response: `reason` as plain text if `text` is set, otherwise `shown` as JSON. The
+/// Builds the response: `reason` as plain text if `text` is set, otherwise `view` as JSON. The
 /// reason is also sent as a header.
-fn answer(status: StatusCode, reason: String, text: bool, shown: impl Serialize) -> Response {
+fn health_response(
+    status: StatusCode,
+    reason: String,
+    text: bool,
+    view: impl Serialize,
+) -> Response {
     // A name taken from the path may contain characters that are invalid in a header.
     let header = HeaderValue::from_str(&reason);
     let mut response = if text {
         (status, [(CONTENT_TYPE, TEXT)], reason).into_response()
     } else {
-        (status, Json(shown)).into_response()
+        (status, Json(view)).into_response()
     };
     if let Ok(header) = header {
         response.headers_mut().insert(REASON, header);
@@ -150,7 +160,7 @@ fn answer(status: StatusCode, reason: String, text: bool, shown: impl Serialize)
     response
 }
 
-fn status(health: Health) -> StatusCode {
+fn status_code(health: Health) -> StatusCode {
     match health {
         Health::Passing => StatusCode::OK,
         Health::Warning => StatusCode::TOO_MANY_REQUESTS,

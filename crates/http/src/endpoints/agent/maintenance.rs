@@ -7,16 +7,16 @@ use axum::extract::State;
 use axum::http::StatusCode;
 
 use herald_base::clock;
-use herald_client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
+use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
 use herald_types::{CheckId, RequestContext, duration};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::Tail;
+use crate::extract::PathTail;
 use crate::json::Json;
-use crate::query::{Query, cut, parse_bool};
+use crate::query::{Query, parse_bool, quote_truncated};
 use crate::routes::Routes;
 
 /// The notes of a drain's check, which `herald maint` and `herald explain` show.
@@ -26,8 +26,8 @@ const DRAIN_REASON: &str = "drained until it is registered again, or `herald ser
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/agent/maintenance", node_maintenance)
-        .write_below("/v1/agent/service/maintenance/", service_maintenance)
-        .write_below("/v1/agent/service/drain/", drain)
+        .write_prefix("/v1/agent/service/maintenance/", service_maintenance)
+        .write_prefix("/v1/agent/service/drain/", drain)
 }
 
 /// `PUT /v1/agent/maintenance`: Enables or disables maintenance mode for this node.
@@ -37,10 +37,17 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid.
-async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
-    match app.local.node_maintenance(reason(&query)?).await {
+async fn node_maintenance(
+    State(app): State<SharedApp>,
+    query: Query,
+) -> Result<StatusCode, ApiError> {
+    match app
+        .local
+        .set_node_maintenance(maintenance_reason(&query)?)
+        .await
+    {
         Ok(()) => Ok(StatusCode::OK),
-        Err(ChangeError::Keep(error)) => Err(error.into()),
+        Err(ChangeError::Persist(error)) => Err(error.into()),
     }
 }
 
@@ -52,12 +59,18 @@ async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<Sta
 /// # Errors
 /// 400: `enable` is missing or invalid. 404: the agent has no such service.
 async fn service_maintenance(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     query: Query,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<StatusCode, ApiError> {
     require_id(&id)?;
-    switch(&app, &id, ServiceMaintenance::Manual, reason(&query)?).await?;
+    set_maintenance(
+        &app,
+        &id,
+        ServiceMaintenance::Manual,
+        maintenance_reason(&query)?,
+    )
+    .await?;
     Ok(StatusCode::OK)
 }
 
@@ -74,20 +87,20 @@ async fn service_maintenance(
 /// # Errors
 /// 400: `enable` is missing or invalid, or `wait` is too long. 404: the agent has no such service.
 async fn drain(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<Json<DrainReport>, ApiError> {
     require_id(&id)?;
     app.api.require_local(&context)?;
-    let (begins, deadline) = (is_enabled(&query)?, clock::now() + wait(&context)?);
-    let reason = begins.then_some(DRAIN_REASON);
-    let check = switch(&app, &id, ServiceMaintenance::Drain, reason).await?;
+    let (enable, deadline) = (is_enabled(&query)?, clock::now() + drain_wait(&context)?);
+    let reason = enable.then_some(DRAIN_REASON);
+    let check = set_maintenance(&app, &id, ServiceMaintenance::Drain, reason).await?;
     let node = app.local.node_name();
     let (confirmed, unconfirmed) = app
         .api
-        .confirm_check(&context, node, &check, begins, deadline)
+        .confirm_check(&context, node, &check, enable, deadline)
         .await;
     Ok(Json(DrainReport {
         confirmed,
@@ -97,8 +110,8 @@ async fn drain(
 
 /// Enables a service's maintenance if `reason` is `Some`, and disables it otherwise. Returns the ID
 /// of the maintenance check.
-async fn switch(
-    app: &Shared,
+async fn set_maintenance(
+    app: &SharedApp,
     id: &str,
     kind: ServiceMaintenance,
     reason: Option<&str>,
@@ -108,13 +121,16 @@ async fn switch(
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown)?.id.clone();
-    let switched = app.local.service_maintenance(&service, kind, reason).await;
-    switched.map_err(|error| match error {
-        ChangeError::Refused(MaintenanceError::Unknown(_)) => unknown(),
-        ChangeError::Refused(MaintenanceError::Id(error)) => {
+    let result = app
+        .local
+        .set_service_maintenance(&service, kind, reason)
+        .await;
+    result.map_err(|error| match error {
+        ChangeError::Rejected(MaintenanceError::Unknown(_)) => unknown(),
+        ChangeError::Rejected(MaintenanceError::Id(error)) => {
             ApiError::bad_request(error.to_string())
         }
-        ChangeError::Keep(error) => error.into(),
+        ChangeError::Persist(error) => error.into(),
     })?;
     Ok(kind
         .check_id(&service)
@@ -130,23 +146,27 @@ fn require_id(id: &str) -> Result<(), ApiError> {
 
 /// Returns the (possibly empty) reason if the request enables maintenance, or `None` if it disables
 /// it.
-fn reason(query: &Query) -> Result<Option<&str>, ApiError> {
+fn maintenance_reason(query: &Query) -> Result<Option<&str>, ApiError> {
     Ok(is_enabled(query)?.then(|| query.get("reason").unwrap_or_default()))
 }
 
 fn is_enabled(query: &Query) -> Result<bool, ApiError> {
     let enable = query.get("enable");
     let enable = enable.ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
-    parse_bool(enable)
-        .ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {}", cut(enable))))
+    parse_bool(enable).ok_or_else(|| {
+        ApiError::bad_request(format!(
+            "Invalid value for enable: {}",
+            quote_truncated(enable)
+        ))
+    })
 }
 
-fn wait(context: &RequestContext) -> Result<Duration, ApiError> {
-    let wait = context.wait.unwrap_or(WAIT_DEFAULT);
-    if wait > WAIT_MAX {
-        let [wait, most] = [wait, WAIT_MAX].map(duration::format);
+fn drain_wait(context: &RequestContext) -> Result<Duration, ApiError> {
+    let wait = context.wait.unwrap_or(DEFAULT_WAIT);
+    if wait > MAX_WAIT {
+        let [wait, max] = [wait, MAX_WAIT].map(duration::format);
         return Err(ApiError::bad_request(format!(
-            "wait is {wait}, but at most {most} is allowed"
+            "wait is {wait}, but at most {max} is allowed"
         )));
     }
     Ok(wait)

@@ -5,26 +5,26 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use herald_api::filter::{MemberRow, RowKind};
-use herald_api::several;
-use herald_gossip::pool::{JoinFailure, JoinOutcome, Pool, PoolError, Target};
+use herald_api::multi_error;
+use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, Pool, PoolError};
 use herald_gossip::serf::SerfError;
 
-use super::filter::{filter_of, in_turn_if_costly};
+use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
 use crate::error::ApiError;
-use crate::extract::Tail;
+use crate::extract::PathTail;
 use crate::json::Json;
-use crate::query::{Query, cut};
+use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
-use crate::{App, Shared};
+use crate::{App, SharedApp};
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/agent/members", members)
-        .write_below("/v1/agent/join/", join)
+        .write_prefix("/v1/agent/join/", join)
         .write("/v1/agent/leave", leave)
-        .write_below("/v1/agent/force-leave/", force_leave)
+        .write_prefix("/v1/agent/force-leave/", force_leave)
 }
 
 /// `GET /v1/agent/members?wan&filter`: Lists the members of a gossip pool.
@@ -37,24 +37,24 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: the request names a segment, or the filter is invalid.
-async fn members(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
-    if let Some(segment) = query.get_filled("segment")
+async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
+    if let Some(segment) = query.get_non_empty("segment")
         && segment != "_all"
     {
         let text = format!(
             "Network segments are not supported: there is none with the name {}",
-            cut(segment)
+            quote_truncated(segment)
         );
         return Err(ApiError::bad_request(text));
     }
-    let filter = filter_of(&query, RowKind::Member)?;
+    let filter = parse_filter(&query, RowKind::Member)?;
     let members = app.control.members(is_wan(&query));
-    in_turn_if_costly(&app, filter, move |filter| {
-        let taken = members
+    respond_filtered(&app, filter, move |filter| {
+        let matching = members
             .iter()
-            .filter(|it| filter.is_none_or(|filter| filter.takes(&MemberRow(it))));
-        let shown: Vec<_> = taken.map(AgentMember::new).collect();
-        Json((!members.is_empty()).then_some(shown)).into_response()
+            .filter(|it| filter.is_none_or(|filter| filter.matches(&MemberRow(it))));
+        let view: Vec<_> = matching.map(AgentMember::new).collect();
+        Json((!members.is_empty()).then_some(view)).into_response()
     })
     .await
 }
@@ -65,9 +65,9 @@ async fn members(State(app): State<Shared>, query: Query) -> Result<Response, Ap
 /// 400: the address is missing. 500: the other agent is unreachable, or either side rejected the
 /// join; nothing changed.
 async fn join(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     query: Query,
-    Tail(address): Tail,
+    PathTail(address): PathTail,
 ) -> Result<StatusCode, ApiError> {
     if address.is_empty() {
         return Err(ApiError::bad_request("Missing address to join"));
@@ -80,28 +80,28 @@ async fn join(
     };
     // Ignore events that were broadcast before this agent joined.
     match pool.join(&[address], true).await {
-        JoinOutcome { reached: 0, failed } => Err(not_joined(&failed)),
+        JoinOutcome { reached: 0, failed } => Err(join_error(&failed)),
         JoinOutcome { .. } => Ok(StatusCode::OK),
     }
 }
 
 /// Builds the error for a join that reached no agent, with one line per address.
-fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
-    let line = |(target, failure): &(Target, JoinFailure)| match failure {
+fn join_error(failed: &[(JoinTarget, JoinFailure)]) -> ApiError {
+    let line = |(target, failure): &(JoinTarget, JoinFailure)| match failure {
         JoinFailure::Lookup(reason) => format!("Failed to resolve {target}: {reason}"),
         JoinFailure::Join(reason) | JoinFailure::Closed(reason) => {
             format!("Failed to join {target}: {reason}")
         }
     };
     let lines: Vec<String> = failed.iter().map(line).collect();
-    ApiError::internal(several(&lines))
+    ApiError::internal(multi_error(&lines))
 }
 
 /// `PUT /v1/agent/leave`: Makes the agent leave its gossip pools gracefully and stop.
 ///
 /// # Errors
 /// 500: the agent could not leave and keeps running.
-async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
+async fn leave(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
     match app.control.leave().await {
         Ok(()) => Ok(StatusCode::OK),
         Err(error) => Err(ApiError::internal(error.to_string())),
@@ -118,9 +118,9 @@ async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
 /// # Errors
 /// 500: there is no such member, or the agent is stopping; nothing changed.
 async fn force_leave(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     query: Query,
-    Tail(node): Tail,
+    PathTail(node): PathTail,
 ) -> Result<StatusCode, ApiError> {
     let prune = query.has("prune");
     let membership = app.membership()?;
@@ -128,37 +128,39 @@ async fn force_leave(
         let wan = membership.wan.as_ref();
         let wan =
             wan.ok_or_else(|| ApiError::internal("Must be a server to change the WAN pool"))?;
-        return expel(wan, &node, prune).await.map(|()| StatusCode::OK);
+        return force_leave_pool(wan, &node, prune)
+            .await
+            .map(|()| StatusCode::OK);
     }
-    expel(&membership.lan, &node, prune).await?;
+    force_leave_pool(&membership.lan, &node, prune).await?;
     if let Some(wan) = &membership.wan {
         let name = format!("{node}.{}", app.control.description().datacenter);
         match wan.force_leave(&name, prune).await {
             // Only servers are in the WAN pool, so an unknown name is expected.
-            Ok(()) | Err(PoolError::Serf(SerfError::Unknown(_))) => {}
+            Ok(()) | Err(PoolError::Serf(SerfError::UnknownMember(_))) => {}
             Err(error) => return Err(ApiError::internal(error.to_string())),
         }
     }
     Ok(StatusCode::OK)
 }
 
-async fn expel(pool: &Pool, node: &str, prune: bool) -> Result<(), ApiError> {
+async fn force_leave_pool(pool: &Pool, node: &str, prune: bool) -> Result<(), ApiError> {
     let left = pool.force_leave(node, prune).await;
-    left.map_err(|error| refused(node, &error))
+    left.map_err(|error| force_leave_error(node, &error))
 }
 
-fn refused(node: &str, error: &PoolError) -> ApiError {
+fn force_leave_error(node: &str, error: &PoolError) -> ApiError {
     match error {
-        PoolError::Serf(SerfError::Unknown(_)) => ApiError::internal(format!(
+        PoolError::Serf(SerfError::UnknownMember(_)) => ApiError::internal(format!(
             "agent: No node found with name '{}'",
-            crate::query::shown(node)
+            crate::query::escape_truncated(node)
         )),
         error => ApiError::internal(error.to_string()),
     }
 }
 
 fn is_wan(query: &Query) -> bool {
-    query.get_filled("wan").is_some()
+    query.get_non_empty("wan").is_some()
 }
 
 impl App {
@@ -177,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_not_reached_is_listed_as_go_lists_errors() {
+    fn join_failures_use_go_multierror_format() {
         let join = |reason: &str| JoinFailure::Join(reason.to_owned());
         let lookup = |reason: &str| JoinFailure::Lookup(reason.to_owned());
         let one = [(
@@ -185,7 +187,7 @@ mod tests {
             join("dial tcp 127.0.0.1:1: connect: connection refused"),
         )];
         assert_eq!(
-            not_joined(&one).text(),
+            join_error(&one).text(),
             "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: \
              connection refused\n\n"
         );
@@ -200,20 +202,20 @@ mod tests {
             ),
         ];
         assert_eq!(
-            not_joined(&two).text(),
+            join_error(&two).text(),
             "2 errors occurred:\n\t* Failed to resolve nope.invalid: lookup nope.invalid: no such \
              host\n\t* Failed to join n2: Member 'n2' part of wrong datacenter 'dc2'\n\n"
         );
-        assert_eq!(not_joined(&two).status(), StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(join_error(&two).status(), StatusCode::INTERNAL_SERVER_ERROR);
     }
 
     #[test]
-    fn a_member_that_is_not_there_is_named() {
-        let unknown = PoolError::Serf(SerfError::Unknown("x".to_owned()));
-        let error = refused("x", &unknown);
+    fn force_leave_error_names_unknown_member() {
+        let unknown = PoolError::Serf(SerfError::UnknownMember("x".to_owned()));
+        let error = force_leave_error("x", &unknown);
         assert_eq!(error.text(), "agent: No node found with name 'x'");
         assert_eq!(error.status(), StatusCode::INTERNAL_SERVER_ERROR);
-        let stopped = refused("x", &PoolError::Stopped);
+        let stopped = force_leave_error("x", &PoolError::Stopped);
         assert_eq!(stopped.text(), "the agent is stopping");
     }
 }

@@ -15,16 +15,17 @@ use serde::Serialize;
 use herald_base::clock;
 use herald_base::metrics::{Family, Kind, Sample};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::json::Json;
-use crate::query::{Query, cut};
+use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
 
 /// Media type of Prometheus text.
-const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+const PROMETHEUS_TEXT: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 /// Media type of `OpenMetrics` text.
-const OPEN: HeaderValue =
+const OPEN_METRICS_TEXT: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
 /// Adds this group's routes.
@@ -42,18 +43,18 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: the format is unknown. 415: Prometheus output is disabled
 /// (`telemetry.prometheus_retention_time` is 0).
 async fn metrics(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     query: Query,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let open = accepts_open_metrics(&headers);
-    let text = match query.get_filled("format") {
-        None => open,
+    let open_metrics = accepts_open_metrics(&headers);
+    let text = match query.get_non_empty("format") {
+        None => open_metrics,
         Some("prometheus") => true,
         Some(other) => {
             return Err(ApiError::bad_request(format!(
                 "unknown format {}, it must be prometheus or absent",
-                cut(other)
+                quote_truncated(other)
             )));
         }
     };
@@ -63,23 +64,31 @@ async fn metrics(
             "Prometheus is not enabled since its retention time is not positive",
         ));
     }
-    let stops = |_| ApiError::internal("agent is stopping").retry();
+    let stopping_error = |_| ApiError::internal("agent is stopping").with_retry_after();
     // Some metrics are read from system files, so collect them on a blocking thread.
-    let figures = app.metrics.clone();
+    let registry = app.metrics.clone();
     if text {
         let write = move || {
-            if open {
-                figures.text()
+            if open_metrics {
+                registry.to_openmetrics()
             } else {
-                figures.plain_text()
+                registry.to_prometheus()
             }
         };
-        let text = tokio::task::spawn_blocking(write).await.map_err(stops)?;
-        let media_type = if open { OPEN } else { PLAIN };
+        let text = tokio::task::spawn_blocking(write)
+            .await
+            .map_err(stopping_error)?;
+        let media_type = if open_metrics {
+            OPEN_METRICS_TEXT
+        } else {
+            PROMETHEUS_TEXT
+        };
         return Ok(([(CONTENT_TYPE, media_type)], text).into_response());
     }
-    let read = move || Summary::new(&figures.families(), figures.age());
-    let summary = tokio::task::spawn_blocking(read).await.map_err(stops)?;
+    let read = move || Summary::new(&registry.families(), registry.age());
+    let summary = tokio::task::spawn_blocking(read)
+        .await
+        .map_err(stopping_error)?;
     Ok(Json(summary).into_response())
 }
 
@@ -149,10 +158,12 @@ impl Summary {
                 Kind::Counter => {
                     let counters = family.samples.iter();
                     let counters =
-                        counters.map(|sample| SampleSum::counter(family, sample, seconds));
+                        counters.map(|sample| SampleSum::from_counter(family, sample, seconds));
                     summary.counters.extend(counters);
                 }
-                Kind::Histogram => summary.samples.extend(SampleSum::times(family, seconds)),
+                Kind::Histogram => summary
+                    .samples
+                    .extend(SampleSum::from_histogram(family, seconds)),
                 Kind::Gauge | Kind::Info | Kind::Unknown => {
                     summary
                         .gauges
@@ -171,13 +182,13 @@ impl Summary {
 impl SampleSum {
     /// Summarises a counter. Each event counts as 1, except in counters of seconds, where the
     /// number of events is unknown.
-    fn counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
+    fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
         let one = f64::from(counts_events && sample.value > 0.0);
         Self {
             name: family.name.clone(),
             count: if counts_events {
-                whole(sample.value)
+                to_count(sample.value)
             } else {
                 0
             },
@@ -192,7 +203,7 @@ impl SampleSum {
     }
 
     /// Summarises a histogram, with one entry per label set.
-    fn times(family: &Family, seconds: f64) -> Vec<Self> {
+    fn from_histogram(family: &Family, seconds: f64) -> Vec<Self> {
         let with =
             |suffix: &'static str| family.samples.iter().filter(move |it| it.suffix == suffix);
         with("_sum")
@@ -201,10 +212,10 @@ impl SampleSum {
                 let count = counts.find(|count| count.labels == sum.labels);
                 let count = count.map_or(0.0, |count| count.value);
                 let buckets = with("_bucket").filter(|bucket| is_bucket_of(bucket, &sum.labels));
-                let (min, max) = ends(buckets, count, sum.value);
+                let (min, max) = value_bounds(buckets, count, sum.value);
                 Self {
                     name: family.name.clone(),
-                    count: whole(count),
+                    count: to_count(count),
                     rate: sum.value / seconds,
                     sum: sum.value,
                     min,
@@ -227,21 +238,21 @@ fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
 
 /// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets
 /// are cumulative.
-fn ends<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> (f64, f64) {
+fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> (f64, f64) {
     if count <= 1.0 {
         return (sum, sum);
     }
     let (mut min, mut max) = (0.0, sum);
     for bucket in buckets {
-        let end = bucket.labels.iter().find(|(name, _)| name == "le");
-        let Some(end) = end.and_then(|(_, end)| end.parse::<f64>().ok()) else {
+        let bound = bucket.labels.iter().find(|(name, _)| name == "le");
+        let Some(bound) = bound.and_then(|(_, bound)| bound.parse::<f64>().ok()) else {
             continue;
         };
         if bucket.value <= 0.0 {
-            min = end;
+            min = bound;
         }
         if bucket.value >= count {
-            max = end.min(sum);
+            max = bound.min(sum);
             break;
         }
     }
@@ -254,7 +265,7 @@ fn ends<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> 
     clippy::cast_sign_loss,
     reason = "counts are non-negative integers, and the cast saturates otherwise"
 )]
-fn whole(value: f64) -> u64 {
+fn to_count(value: f64) -> u64 {
     value as u64
 }
 
@@ -268,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_say_what_is_known_of_them() {
+    fn summary_reports_counters_histograms_and_gauges() {
         let metrics = Metrics::new();
         let shed: Counter = metrics.register("shed", "Shed", Counter::default());
         shed.inc_by(4);
@@ -277,8 +288,8 @@ mod tests {
         let time = metrics.register("time", "Time", Histogram::new([1.0, 5.0, 10.0]));
         time.observe(3.5);
         time.observe(4.5);
-        metrics.show_standard_sum("process_cpu_seconds", "Time", || 8.0);
-        metrics.show_each("checks", "Checks", "status", || [("passing", 2.0)]);
+        metrics.register_standard_counter("process_cpu_seconds", "Time", || 8.0);
+        metrics.register_gauge_family_fn("checks", "Checks", "status", || [("passing", 2.0)]);
         let summary = Summary::new(&metrics.families(), Duration::from_secs(2));
         let json = serde_json::to_value(&summary).unwrap();
         assert_eq!(
@@ -309,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn open_metrics_is_asked_for_by_its_media_type() {
+    fn open_metrics_is_selected_by_accept_header() {
         let accepts = |value: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static(value));

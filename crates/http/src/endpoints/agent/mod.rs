@@ -11,7 +11,7 @@ pub(crate) mod maintenance;
 pub(crate) mod members;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
-pub(crate) mod refusals;
+pub(crate) mod rejection_log;
 pub(crate) mod reports;
 pub(crate) mod shape;
 
@@ -30,18 +30,18 @@ use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
 use herald_gossip::tags;
 use herald_local::{
-    ChangeError, KeepError, Mechanism, RegisterError, UnknownCheck, UnknownService,
+    ChangeError, CheckKind, PersistError, RegisterError, UnknownCheck, UnknownService,
 };
 use herald_types::Coordinate;
 
 use self::body::{CheckBody, ServiceBody};
-use self::filter::{filter_of, in_turn_if_costly};
-use self::refusals::Caller;
+use self::filter::{parse_filter, respond_filtered};
+use self::rejection_log::Caller;
 use self::shape::{AgentCheck, AgentMember};
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
 use crate::extract::Context;
-use crate::extract::{Octets, Tail};
+use crate::extract::{PathTail, RawBody};
 use crate::json::{self, Json};
 use crate::query::{Query, parse_bool};
 use crate::routes::Routes;
@@ -51,15 +51,15 @@ const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash")
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let routes = routes
-        .read("/v1/agent/self", itself)
+        .read("/v1/agent/self", agent_self)
         .read("/v1/agent/services", services)
         .read("/v1/agent/checks", checks)
-        .read_below("/v1/agent/service/", service)
+        .read_prefix("/v1/agent/service/", service)
         .write("/v1/agent/service/register", register_service)
-        .write_below("/v1/agent/service/deregister/", deregister_service)
+        .write_prefix("/v1/agent/service/deregister/", deregister_service)
         .write("/v1/agent/reload", reload)
         .write("/v1/agent/check/register", register_check)
-        .write_below("/v1/agent/check/deregister/", deregister_check);
+        .write_prefix("/v1/agent/check/deregister/", deregister_check);
     let routes = about::routes(health::routes(reports::routes(routes)));
     let routes = members::routes(maintenance::routes(routes));
     monitor::routes(metrics::routes(routes))
@@ -67,8 +67,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Itself<'a> {
-    config: ItselfConfig<'a>,
+struct SelfResponse<'a> {
+    config: SelfConfig<'a>,
     debug_config: &'a serde_json::Value,
     coord: CoordinateRecord,
     member: Option<AgentMember<'a>>,
@@ -78,7 +78,7 @@ struct Itself<'a> {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ItselfConfig<'a> {
+struct SelfConfig<'a> {
     datacenter: &'a str,
     node_name: &'a str,
     #[serde(rename = "NodeID")]
@@ -93,7 +93,7 @@ struct ItselfConfig<'a> {
 /// `GET /v1/agent/self`: Returns the agent's configuration, member entry, statistics and metadata.
 ///
 /// Answer: object.
-async fn itself(State(app): State<Shared>) -> Response {
+async fn agent_self(State(app): State<SharedApp>) -> Response {
     let description = app.control.description();
     let members = app.control.members(false);
     let own = members
@@ -102,20 +102,20 @@ async fn itself(State(app): State<Shared>) -> Response {
     let node = app.local.node();
     let configuration = app.control.configuration();
     let pools = app.membership.as_ref();
-    let coordinate = pools.map_or(Coordinate::START, |pools| pools.lan.coordinate());
+    let coordinate = pools.map_or(Coordinate::ORIGIN, |pools| pools.lan.coordinate());
     let mut stats = app.control.statistics();
     let own_stats = stats.entry("agent".to_owned()).or_default();
-    for (name, count) in counts(&app) {
+    for (name, count) in local_stats(&app) {
         own_stats.insert(name.to_owned(), count.to_string());
     }
-    let shown = Itself {
-        config: ItselfConfig {
+    let view = SelfResponse {
+        config: SelfConfig {
             datacenter: description.datacenter.as_str(),
             node_name: description.node.as_str(),
             node_id: description.node_id.to_string(),
             revision: &description.revision,
             server: description.server,
-            version: tags::release(),
+            version: tags::consul_release(),
         },
         debug_config: &configuration,
         coord: (&coordinate).into(),
@@ -123,14 +123,14 @@ async fn itself(State(app): State<Shared>) -> Response {
         stats,
         meta: node.meta.iter().collect(),
     };
-    Json(shown).into_response()
+    Json(view).into_response()
 }
 
-fn counts(app: &Shared) -> [(&'static str, usize); 4] {
+fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
     let state = app.local.state();
     let ttls = state
         .checks()
-        .filter(|local| matches!(local.definition.mechanism, Mechanism::Ttl(_)))
+        .filter(|local| matches!(local.definition.mechanism, CheckKind::Ttl(_)))
         .count();
     let checks = state.checks().count();
     [
@@ -144,17 +144,17 @@ fn counts(app: &Shared) -> [(&'static str, usize); 4] {
 /// `GET /v1/agent/services?filter`: Lists the services registered with this agent, keyed by ID.
 ///
 /// Answer: map of `AgentService`.
-async fn services(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
-    let filter = filter_of(&query, RowKind::Service)?;
+async fn services(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
+    let filter = parse_filter(&query, RowKind::Service)?;
     let state = app.local.state();
-    in_turn_if_costly(&app, filter, move |filter| {
-        let taken = state
+    respond_filtered(&app, filter, move |filter| {
+        let matching = state
             .services()
-            .filter(|service| filter.is_none_or(|filter| filter.takes(&ServiceRow(service))));
-        let shown: BTreeMap<_, _> = taken
+            .filter(|service| filter.is_none_or(|filter| filter.matches(&ServiceRow(service))));
+        let view: BTreeMap<_, _> = matching
             .map(|service| (service.id.as_str(), AgentService::new(service)))
             .collect();
-        Json(shown).into_response()
+        Json(view).into_response()
     })
     .await
 }
@@ -162,12 +162,12 @@ async fn services(State(app): State<Shared>, query: Query) -> Result<Response, A
 /// `GET /v1/agent/checks?filter`: Lists the checks registered with this agent, keyed by ID.
 ///
 /// Answer: map of object.
-async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
-    let filter = filter_of(&query, RowKind::Check)?;
+async fn checks(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
+    let filter = parse_filter(&query, RowKind::Check)?;
     let (local, state) = (app.local.clone(), app.local.state());
-    in_turn_if_costly(&app, filter, move |filter| {
+    respond_filtered(&app, filter, move |filter| {
         let node = local.node_name().as_str();
-        let taken = state.checks().filter(|local| {
+        let matching = state.checks().filter(|local| {
             let service_name = local.service_name.as_ref();
             let row = CheckRow {
                 node,
@@ -175,12 +175,12 @@ async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, Api
                 service_name: service_name.map_or("", |name| name.as_str()),
                 service_tags: &local.service_tags,
             };
-            filter.is_none_or(|filter| filter.takes(&row))
+            filter.is_none_or(|filter| filter.matches(&row))
         });
-        let shown: BTreeMap<_, _> = taken
+        let view: BTreeMap<_, _> = matching
             .map(|local| (local.check.id.as_str(), AgentCheck::new(node, local)))
             .collect();
-        Json(shown).into_response()
+        Json(view).into_response()
     })
     .await
 }
@@ -195,14 +195,14 @@ async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, Api
 /// # Errors
 /// 404: the agent has no such service.
 async fn service(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     Context(context): Context,
     query: Query,
-    Tail(id): Tail,
+    PathTail(id): PathTail,
 ) -> Result<Response, ApiError> {
-    let seen = query.get_filled("hash");
-    let deadline = clock::now() + app.api.wait(&context);
-    let _blocked = seen.map(|_| GaugeGuard::new(&app.counts.blocked));
+    let known_hash = query.get_non_empty("hash");
+    let deadline = clock::now() + app.api.wait_time(&context);
+    let _blocked = known_hash.map(|_| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut changed = app.local.services_changed();
     loop {
         // Mark as seen before reading the state, or a change between the two would be missed.
@@ -212,14 +212,14 @@ async fn service(
         let Some(service) = found else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
-        let mut shown = AgentService::new(&service);
-        let hash = content_hash(&shown)?;
-        if seen == Some(&hash) {
+        let mut view = AgentService::new(&service);
+        let hash = content_hash(&view)?;
+        if known_hash == Some(&hash) {
             let stopped = app.stopping.cancelled();
             let next = tokio::time::timeout_at(deadline, changed.changed());
             let timed_out = tokio::select! {
                 () = stopped => {
-                    return Err(ApiError::internal("agent is stopping").retry().close());
+                    return Err(ApiError::internal("agent is stopping").with_retry_after().with_connection_close());
                 }
                 next = next => next.is_err(),
             };
@@ -229,17 +229,17 @@ async fn service(
             }
         }
         let header = HeaderValue::from_str(&hash).expect("hex digits are a valid header value");
-        shown.content_hash = Some(hash);
-        return Ok(([(CONTENT_HASH, header)], Json(shown)).into_response());
+        view.content_hash = Some(hash);
+        return Ok(([(CONTENT_HASH, header)], Json(view)).into_response());
     }
 }
 
 /// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
-fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
-    let text = json::to_vec(shown)
+fn content_hash(view: &AgentService<'_>) -> Result<String, ApiError> {
+    let text = json::to_vec(view)
         .map_err(|error| ApiError::internal(format!("cannot encode response: {error}")))?;
-    let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, octet| {
-        (hash ^ u64::from(*octet)).wrapping_mul(0x0100_0000_01b3)
+    let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
     Ok(format!("{hash:016x}"))
 }
@@ -255,20 +255,20 @@ fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
 /// 400: the definition is invalid. 429: the agent has too many services or checks, or is busy. 500:
 /// script checks are disabled, or a disk write failed.
 async fn register_service(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     caller: Caller,
     query: Query,
-    body: Result<Octets, ApiError>,
+    body: Result<RawBody, ApiError>,
 ) -> Result<StatusCode, ApiError> {
     let register = |body| put_service(&app, &query, body);
-    let registered = app
-        .refusals
-        .registration("registration of service", caller, body, register);
+    let registered =
+        app.rejection_log
+            .run_registration("registration of service", caller, body, register);
     registered.await
 }
 
 async fn put_service(
-    app: &Shared,
+    app: &SharedApp,
     query: &Query,
     body: ServiceBody,
 ) -> Result<StatusCode, ApiError> {
@@ -286,8 +286,8 @@ async fn put_service(
 /// # Errors
 /// 404: the agent has no such service.
 async fn deregister_service(
-    State(app): State<Shared>,
-    Tail(id): Tail,
+    State(app): State<SharedApp>,
+    PathTail(id): PathTail,
 ) -> Result<StatusCode, ApiError> {
     if id.is_empty() {
         return Err(ApiError::bad_request("ServiceID missing"));
@@ -301,7 +301,7 @@ async fn deregister_service(
 ///
 /// # Errors
 /// 500: the configuration was rejected; nothing changed.
-async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
+async fn reload(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
     match app.control.reload().await {
         Ok(()) => Ok(StatusCode::OK),
         Err(error) => Err(ApiError::internal(error.to_string())),
@@ -316,18 +316,18 @@ async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
 /// 400: the definition is invalid or names an unknown service. 429: the agent has too many checks,
 /// or is busy. 500: script checks are disabled, or a disk write failed.
 async fn register_check(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     caller: Caller,
-    body: Result<Octets, ApiError>,
+    body: Result<RawBody, ApiError>,
 ) -> Result<StatusCode, ApiError> {
     let register = |body| put_check(&app, body);
-    let registered = app
-        .refusals
-        .registration("registration of check", caller, body, register);
+    let registered =
+        app.rejection_log
+            .run_registration("registration of check", caller, body, register);
     registered.await
 }
 
-async fn put_check(app: &Shared, body: CheckBody) -> Result<StatusCode, ApiError> {
+async fn put_check(app: &SharedApp, body: CheckBody) -> Result<StatusCode, ApiError> {
     app.local.register_check(body.validate()?).await?;
     Ok(StatusCode::OK)
 }
@@ -337,8 +337,8 @@ async fn put_check(app: &Shared, body: CheckBody) -> Result<StatusCode, ApiError
 /// # Errors
 /// 404: the agent has no such check.
 async fn deregister_check(
-    State(app): State<Shared>,
-    Tail(id): Tail,
+    State(app): State<SharedApp>,
+    PathTail(id): PathTail,
 ) -> Result<StatusCode, ApiError> {
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
@@ -357,19 +357,19 @@ impl From<FilterError> for ApiError {
 impl<E: Into<ApiError>> From<ChangeError<E>> for ApiError {
     fn from(error: ChangeError<E>) -> Self {
         match error {
-            ChangeError::Refused(error) => error.into(),
-            ChangeError::Keep(error) => error.into(),
+            ChangeError::Rejected(error) => error.into(),
+            ChangeError::Persist(error) => error.into(),
         }
     }
 }
 
-impl From<KeepError> for ApiError {
-    fn from(error: KeepError) -> Self {
+impl From<PersistError> for ApiError {
+    fn from(error: PersistError) -> Self {
         let text = error.to_string();
         match error {
-            KeepError::Disk { .. } | KeepError::Stopping => Self::internal(text),
-            KeepError::Busy { .. } | KeepError::Backlog { .. } => {
-                Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry()
+            PersistError::Disk { .. } | PersistError::Stopping => Self::internal(text),
+            PersistError::Busy { .. } | PersistError::Backlog { .. } => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
             }
         }
     }

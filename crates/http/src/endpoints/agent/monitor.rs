@@ -12,19 +12,19 @@ use axum::response::Response;
 use hyper::body::Frame;
 use tracing::Level;
 
-use herald_base::conn_limit::Place;
+use herald_base::conn_limit::ConnectionPermit;
 use herald_base::log::{Format, Listener};
 
-use crate::Shared;
+use crate::SharedApp;
 use crate::error::ApiError;
-use crate::extract::Client;
-use crate::query::{Query, shown};
+use crate::extract::ClientAddr;
+use crate::query::{Query, escape_truncated};
 use crate::routes::Routes;
 
 const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 /// Maximum concurrent log subscribers per client address: half of the overall limit.
-pub(crate) const OF_ADDRESS_MAX: usize = 8;
+pub(crate) const MAX_SUBSCRIBERS_PER_ADDRESS: usize = 8;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -44,26 +44,26 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: the level is unknown. 429: too many clients are streaming the log.
 async fn monitor(
-    State(app): State<Shared>,
-    Extension(Client(client)): Extension<Client>,
+    State(app): State<SharedApp>,
+    Extension(ClientAddr(client)): Extension<ClientAddr>,
     query: Query,
 ) -> Result<Response, ApiError> {
-    let level = level(query.get_filled("loglevel").unwrap_or("info"))?;
+    let level = parse_level(query.get_non_empty("loglevel").unwrap_or("info"))?;
     let format = if query.has("logjson") {
         Format::Json
     } else {
         Format::Plain
     };
-    let refuse = |text| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).retry();
-    let place = app.listeners.enter(client.ip()).map_err(|_| {
-        refuse(format!(
-            "too many log streams from this address, at most {OF_ADDRESS_MAX} may"
+    let reject = |text| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after();
+    let permit = app.log_subscribers.try_acquire(client.ip()).map_err(|_| {
+        reject(format!(
+            "too many log streams from this address, at most {MAX_SUBSCRIBERS_PER_ADDRESS} may"
         ))
     })?;
     let listener = app.control.monitor().listen(level, format);
-    let lines = Lines {
-        listener: listener.map_err(|error| refuse(error.to_string()))?,
-        _place: place,
+    let lines = LogStream {
+        listener: listener.map_err(|error| reject(error.to_string()))?,
+        _permit: permit,
         stopping: Box::pin(app.stopping.clone().cancelled_owned()),
     };
     let mut response = Response::new(Body::new(lines));
@@ -72,7 +72,7 @@ async fn monitor(
 }
 
 /// Parses a log level, ignoring case. `err` is Consul's name for the error level.
-fn level(name: &str) -> Result<Level, ApiError> {
+fn parse_level(name: &str) -> Result<Level, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "trace" => Ok(Level::TRACE),
         "debug" => Ok(Level::DEBUG),
@@ -81,19 +81,19 @@ fn level(name: &str) -> Result<Level, ApiError> {
         "err" | "error" => Ok(Level::ERROR),
         _ => Err(ApiError::bad_request(format!(
             "Bad request: Unknown log level: {}",
-            shown(name)
+            escape_truncated(name)
         ))),
     }
 }
 
 /// A response body that streams log lines until the agent stops.
-struct Lines {
+struct LogStream {
     listener: Listener,
-    _place: Place,
+    _permit: ConnectionPermit,
     stopping: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl HttpBody for Lines {
+impl HttpBody for LogStream {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -114,12 +114,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_those_of_the_configuration() {
+    fn accepts_the_same_levels_as_the_configuration() {
         for name in ["trace", "DEBUG", "Info", "warn", "warning", "err", "error"] {
-            let level = level(name).unwrap().as_str().to_ascii_lowercase();
+            let level = parse_level(name).unwrap().as_str().to_ascii_lowercase();
             assert!(level.starts_with(&name.to_ascii_lowercase()[..3]));
         }
-        let error = level("bogus").unwrap_err();
+        let error = parse_level("bogus").unwrap_err();
         assert_eq!(error.text(), "Bad request: Unknown log level: bogus");
     }
 }

@@ -3,24 +3,24 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 
-use herald_local::{Report, ReportError, UnknownCheck};
+use herald_local::{CheckResult, ReportError, UnknownCheck};
 use herald_types::Status;
 
 use super::body::UpdateBody;
-use super::refusals::Caller;
-use crate::Shared;
+use super::rejection_log::Caller;
+use crate::SharedApp;
 use crate::error::ApiError;
-use crate::extract::{ApiJson, Tail};
+use crate::extract::{ApiJson, PathTail};
 use crate::query::Query;
 use crate::routes::Routes;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        .write_below("/v1/agent/check/pass/", pass)
-        .write_below("/v1/agent/check/warn/", warn)
-        .write_below("/v1/agent/check/fail/", fail)
-        .write_below("/v1/agent/check/update/", update)
+        .write_prefix("/v1/agent/check/pass/", pass)
+        .write_prefix("/v1/agent/check/warn/", warn)
+        .write_prefix("/v1/agent/check/fail/", fail)
+        .write_prefix("/v1/agent/check/update/", update)
 }
 
 /// `PUT /v1/agent/check/pass/:id`: Sets a TTL check to passing.
@@ -30,12 +30,12 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 404: the agent has no such check. 500: the check is not a TTL check.
 async fn pass(
-    app: State<Shared>,
+    app: State<SharedApp>,
     caller: Caller,
     query: Query,
-    id: Tail,
+    id: PathTail,
 ) -> Result<StatusCode, ApiError> {
-    note(&app, caller, &query, id, Status::Passing).await
+    report_with_note(&app, caller, &query, id, Status::Passing).await
 }
 
 /// `PUT /v1/agent/check/warn/:id`: Sets a TTL check to warning.
@@ -45,12 +45,12 @@ async fn pass(
 /// # Errors
 /// 404: the agent has no such check. 500: the check is not a TTL check.
 async fn warn(
-    app: State<Shared>,
+    app: State<SharedApp>,
     caller: Caller,
     query: Query,
-    id: Tail,
+    id: PathTail,
 ) -> Result<StatusCode, ApiError> {
-    note(&app, caller, &query, id, Status::Warning).await
+    report_with_note(&app, caller, &query, id, Status::Warning).await
 }
 
 /// `PUT /v1/agent/check/fail/:id`: Sets a TTL check to critical.
@@ -60,23 +60,23 @@ async fn warn(
 /// # Errors
 /// 404: the agent has no such check. 500: the check is not a TTL check.
 async fn fail(
-    app: State<Shared>,
+    app: State<SharedApp>,
     caller: Caller,
     query: Query,
-    id: Tail,
+    id: PathTail,
 ) -> Result<StatusCode, ApiError> {
-    note(&app, caller, &query, id, Status::Critical).await
+    report_with_note(&app, caller, &query, id, Status::Critical).await
 }
 
-async fn note(
-    app: &Shared,
+async fn report_with_note(
+    app: &SharedApp,
     caller: Caller,
     query: &Query,
-    id: Tail,
+    id: PathTail,
     status: Status,
 ) -> Result<StatusCode, ApiError> {
     let output = query.get("note").unwrap_or_default().into();
-    report(app, caller, id, Report { status, output }).await
+    report(app, caller, id, CheckResult { status, output }).await
 }
 
 /// `PUT /v1/agent/check/update/:id`: Sets the status and output of a TTL check.
@@ -86,37 +86,42 @@ async fn note(
 /// # Errors
 /// 400: the status is invalid. 404: the agent has no such check. 500: the check is not a TTL check.
 async fn update(
-    State(app): State<Shared>,
+    State(app): State<SharedApp>,
     caller: Caller,
-    id: Tail,
+    id: PathTail,
     ApiJson(body): ApiJson<UpdateBody>,
 ) -> Result<StatusCode, ApiError> {
     let Ok(status) = body.status.parse() else {
         let text = format!(
             "Invalid check status: '{}'",
-            crate::query::shown(&body.status)
+            crate::query::escape_truncated(&body.status)
         );
         return Err(ApiError::bad_request(text));
     };
     let output = body.output.into();
-    report(&app, caller, id, Report { status, output }).await
+    report(&app, caller, id, CheckResult { status, output }).await
 }
 
 async fn report(
-    app: &Shared,
+    app: &SharedApp,
     caller: Caller,
-    Tail(id): Tail,
-    report: Report,
+    PathTail(id): PathTail,
+    report: CheckResult,
 ) -> Result<StatusCode, ApiError> {
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let result = match id.parse() {
-        Ok(parsed) => app.local.report(&parsed, report).await.map_err(Into::into),
+        Ok(parsed) => app
+            .local
+            .update_ttl(&parsed, report)
+            .await
+            .map_err(Into::into),
         Err(_) => Err(UnknownCheck { id: id.clone() }.into()),
     };
     let result = result.map(|()| StatusCode::OK);
-    app.refusals.watch("report on check", &id, caller, result)
+    app.rejection_log
+        .log_if_rejected("report on check", &id, caller, result)
 }
 
 impl From<ReportError> for ApiError {

@@ -90,7 +90,7 @@ impl<'a> AgentCheck<'a> {
 
     /// Converts to the form used in health responses: no type, `null` instead of empty tags, and an
     /// empty definition.
-    pub(crate) fn in_health(self) -> Self {
+    pub(crate) fn into_health_form(self) -> Self {
         Self {
             service_tags: self.service_tags.filter(|tags| !tags.is_empty()),
             check_type: "",
@@ -122,10 +122,10 @@ impl<'a> AgentMember<'a> {
     pub(crate) fn new(member: &'a Member) -> Self {
         let [
             protocol_min,
-            protocol_max,
+            max_protocol,
             protocol_cur,
             delegate_min,
-            delegate_max,
+            max_delegate,
             delegate_cur,
         ] = member.versions;
         Self {
@@ -135,10 +135,10 @@ impl<'a> AgentMember<'a> {
             tags: &member.tags,
             status: member.status as u8,
             protocol_min,
-            protocol_max,
+            protocol_max: max_protocol,
             protocol_cur,
             delegate_min,
-            delegate_max,
+            delegate_max: max_delegate,
             delegate_cur,
         }
     }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use herald_types::{CheckId, NameError, ServiceId};
 
 use super::super::definition::CheckDefinition;
-use super::super::kept::Record;
+use super::super::journal::Record;
 use super::super::state::LocalCheck;
 use super::{Arc, Core};
 
@@ -22,13 +22,16 @@ type Checks = BTreeMap<CheckId, CheckDefinition>;
 
 /// The move of a check to another ID.
 #[derive(Debug)]
-pub(super) struct Move {
+pub(super) struct CheckMove {
     pub(super) from: CheckId,
     pub(super) to: CheckId,
 }
 
 /// Returns the first free ID among `service:<id>:1`, `:2` …
-fn own_id(service: &ServiceId, taken: impl Fn(&CheckId) -> bool) -> Result<CheckId, NameError> {
+fn first_free_id(
+    service: &ServiceId,
+    taken: impl Fn(&CheckId) -> bool,
+) -> Result<CheckId, NameError> {
     let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
     // An id that is too long ends the search.
     let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&taken));
@@ -38,8 +41,8 @@ fn own_id(service: &ServiceId, taken: impl Fn(&CheckId) -> bool) -> Result<Check
 impl Core {
     /// Returns the moves that must precede adding `checks`: other services' checks give up the
     /// requested IDs, and checks that lost one of these IDs earlier get it back.
-    pub(super) fn moves(&self, checks: &Checks) -> Result<Vec<Move>, NameError> {
-        let (mut moves, mut back) = (Vec::new(), Vec::new());
+    pub(super) fn plan_moves(&self, checks: &Checks) -> Result<Vec<CheckMove>, NameError> {
+        let (mut moves, mut returning) = (Vec::new(), Vec::new());
         let (mut new, displaced) = (BTreeSet::new(), self.moved_checks(checks));
         for (id, check) in checks {
             let (present, service) = (self.state.check(id), check.service_id.as_ref());
@@ -48,21 +51,21 @@ impl Core {
                 continue;
             }
             if let Some(owner) = owner {
-                let to = own_id(owner, |id| {
+                let to = first_free_id(owner, |id| {
                     self.state.check(id).is_some() || checks.contains_key(id) || new.contains(id)
                 })?;
                 new.insert(to.clone());
                 let from = id.clone();
-                moves.push(Move { from, to });
+                moves.push(CheckMove { from, to });
             }
             // If the service lost this ID earlier, its check moves back.
             let own = service.and_then(|service| displaced.get(&(service, id)));
             if let Some(from) = own.filter(|from| !checks.contains_key(*from)) {
                 let (from, to) = (from.clone(), id.clone());
-                back.push(Move { from, to });
+                returning.push(CheckMove { from, to });
             }
         }
-        moves.extend(back);
+        moves.extend(returning);
         Ok(moves)
     }
 
@@ -80,8 +83,8 @@ impl Core {
         for service in services {
             for id in self.state.checks_of(service) {
                 let local = self.state.check(&id);
-                if let Some(asked) = local.and_then(|local| local.definition.id.as_ref()) {
-                    moved.insert((service, asked), id);
+                if let Some(requested) = local.and_then(|local| local.definition.id.as_ref()) {
+                    moved.insert((service, requested), id);
                 }
             }
         }
@@ -89,11 +92,11 @@ impl Core {
     }
 
     /// Returns the current ID of the check of `service` that requested the given ID and was moved.
-    fn moved_check(&self, service: &ServiceId, asked: &CheckId) -> Option<CheckId> {
+    fn moved_check(&self, service: &ServiceId, requested: &CheckId) -> Option<CheckId> {
         let mut own = self.state.checks_of(service).into_iter();
         own.find(|id| {
             let local = self.state.check(id);
-            local.is_some_and(|local| local.definition.id.as_ref() == Some(asked))
+            local.is_some_and(|local| local.definition.id.as_ref() == Some(requested))
         })
     }
 
@@ -101,29 +104,30 @@ impl Core {
     /// takes.
     pub(super) fn move_records<'a>(
         &'a self,
-        moves: &'a [Move],
+        moves: &'a [CheckMove],
     ) -> impl Iterator<Item = Record> + 'a {
-        moves.iter().filter_map(|Move { from, to }| {
+        moves.iter().filter_map(|CheckMove { from, to }| {
             let local = self.state.check(from)?;
             if local.definition.id.as_ref() == Some(to) {
-                return Some(Record::NoCheck(from.clone()));
+                return Some(Record::RemoveCheck(from.clone()));
             }
-            let kept = !self.files.defines_check(from);
-            kept.then(|| Record::Check(to.clone(), Arc::new(moved(local, from, to))))
+            let is_persisted = !self.files.defines_check(from);
+            is_persisted
+                .then(|| Record::Check(to.clone(), Arc::new(moved_definition(local, from, to))))
         })
     }
 
     /// Moves a check to another ID, keeping its status and output.
-    pub(super) fn move_check(&mut self, now: Instant, Move { from, to }: &Move) {
+    pub(super) fn move_check(&mut self, now: Instant, CheckMove { from, to }: &CheckMove) {
         let Some(before) = self.state.check(from).cloned() else {
             return;
         };
         let machine = self.machines.remove(from);
         self.remove_check(from);
-        self.mark_check(from.clone());
+        self.mark_check_dirty(from.clone());
         self.remove_check(to);
         self.files.move_check(from, to);
-        let definition = Arc::new(moved(&before, from, to));
+        let definition = Arc::new(moved_definition(&before, from, to));
         if definition.id.is_some() {
             let service = before.check.service_id.as_ref().map(ToString::to_string);
             tracing::warn!(
@@ -134,94 +138,97 @@ impl Core {
         if let Some(machine) = machine {
             self.machines.insert(to.clone(), machine);
         }
-        self.followers.add(to, &definition.mechanism);
+        self.aliases.add(to, &definition.mechanism);
         let mut local = LocalCheck::clone(&before);
         local.check.id = to.clone();
         local.definition = Arc::clone(&definition);
         self.state.put_check(Arc::new(local));
-        self.keeping.check(to);
-        self.begin(now, to, &definition.mechanism);
-        self.wind(to);
-        self.mark_check(to.clone());
+        self.unsaved.mark_check(to);
+        self.schedule(now, to, &definition.mechanism);
+        self.reset_timer(to);
+        self.mark_check_dirty(to.clone());
     }
 }
 
 /// Returns the definition of a check that moves to `to`. It records the ID that was requested.
-fn moved(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
+fn moved_definition(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
     let definition = CheckDefinition::clone(&local.definition);
-    let asked = definition.id.clone().unwrap_or_else(|| from.clone());
+    let requested = definition.id.clone().unwrap_or_else(|| from.clone());
     CheckDefinition {
-        id: Some(asked).filter(|asked| asked != to),
+        id: Some(requested).filter(|requested| requested != to),
         ..definition
     }
 }
 
 /// Assigns check IDs within a set of files.
 #[derive(Debug, Default)]
-pub(super) struct FileIds {
+pub(super) struct CheckIdAllocator {
     /// The assigned IDs and their services; `None` for node checks.
-    given: BTreeMap<CheckId, Option<ServiceId>>,
+    assigned: BTreeMap<CheckId, Option<ServiceId>>,
     /// The requested IDs, each with its replacement if it has one.
-    asked: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
+    requested: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
 }
 
-impl FileIds {
+impl CheckIdAllocator {
     /// Records that a check in the files requests `id`. A node check always gets it.
-    pub(super) fn ask(&mut self, id: &CheckId, service: Option<&ServiceId>) {
-        self.asked.insert((id.clone(), service.cloned()), None);
+    pub(super) fn request(&mut self, id: &CheckId, service: Option<&ServiceId>) {
+        self.requested.insert((id.clone(), service.cloned()), None);
         if service.is_none() {
-            self.given.insert(id.clone(), None);
+            self.assigned.insert(id.clone(), None);
         }
     }
 
     /// Assigns an ID to a check of `service`: the requested one, unless that is taken. If it gets
     /// another, its definition records the requested ID.
-    pub(super) fn give(
+    pub(super) fn assign(
         &mut self,
         core: &Core,
         service: &ServiceId,
-        asked: CheckId,
+        requested: CheckId,
         mut check: CheckDefinition,
     ) -> Result<(CheckId, CheckDefinition), NameError> {
-        let mut id = asked.clone();
-        if self.is_taken(core, &asked, service) {
-            let key = (asked.clone(), Some(service.clone()));
-            let here = self.asked.get(&key).cloned().flatten();
+        let mut id = requested.clone();
+        if self.is_taken(core, &requested, service) {
+            let key = (requested.clone(), Some(service.clone()));
+            let assigned = self.requested.get(&key).cloned().flatten();
             let before = || {
-                let before = core.moved_check(service, &asked);
+                let before = core.moved_check(service, &requested);
                 before.filter(|before| !self.is_wanted(before))
             };
-            id = match here.or_else(before) {
+            id = match assigned.or_else(before) {
                 Some(known) => known,
-                None => own_id(service, |id| {
+                None => first_free_id(service, |id| {
                     self.is_wanted(id) || core.state.check(id).is_some()
                 })?,
             };
-            self.asked.insert(key, Some(id.clone()));
-            tracing::warn!(%service, "the files ask for check id {asked} more than once: this service's check is {id}");
-            check.id = Some(asked);
+            self.requested.insert(key, Some(id.clone()));
+            tracing::warn!(%service, "the files ask for check id {requested} more than once: this service's check is {id}");
+            check.id = Some(requested);
         }
-        self.given.insert(id.clone(), Some(service.clone()));
+        self.assigned.insert(id.clone(), Some(service.clone()));
         Ok((id, check))
     }
 
     /// Returns whether a check in the files has or requests `id`.
     fn is_wanted(&self, id: &CheckId) -> bool {
-        let mut asked = self.asked.range((id.clone(), None)..);
-        self.given.contains_key(id) || asked.next().is_some_and(|((asked, _), _)| asked == id)
+        let mut requested = self.requested.range((id.clone(), None)..);
+        self.assigned.contains_key(id)
+            || requested
+                .next()
+                .is_some_and(|((requested, _), _)| requested == id)
     }
 
     /// Returns whether `id` belongs to a check of the node or of another service, from these files
     /// or from HTTP. An existing check keeps its ID regardless of the order of the files.
     fn is_taken(&self, core: &Core, id: &CheckId, service: &ServiceId) -> bool {
-        if let Some(owner) = self.given.get(id) {
+        if let Some(owner) = self.assigned.get(id) {
             return owner.as_ref() != Some(service);
         }
         let Some(present) = core.state.check(id) else {
-            return core.keeping.waits_for_another(id, service);
+            return core.unsaved.is_waiting_for_other(id, service);
         };
         let owner = &present.check.service_id;
-        let stays = || self.asked.contains_key(&(id.clone(), owner.clone()));
+        let stays = || self.requested.contains_key(&(id.clone(), owner.clone()));
         owner.as_ref() != Some(service) && (!core.files.defines_check(id) || stays())
     }
 }

@@ -1,7 +1,7 @@
 use super::super::tests::Fixture;
 use crate::definition::tests::{service, ttl};
-use crate::files::{FileDefinitions, Placed};
-use crate::kept::Record;
+use crate::files::{FileDefinitions, Located};
+use crate::journal::Record;
 use crate::{CheckDefinition, ServiceDefinition};
 use herald_types::Status;
 
@@ -18,8 +18,8 @@ fn owners(fixture: &Fixture) -> Vec<String> {
 
 /// Returns files with these services, each with one TTL check of the given ID.
 fn files(services: &[(&str, &str)]) -> FileDefinitions {
-    let services = services.iter().map(|(id, check)| Placed {
-        place: "services.json:1".into(),
+    let services = services.iter().map(|(id, check)| Located {
+        location: "services.json:1".into(),
         definition: ServiceDefinition {
             service: service("web", id),
             checks: vec![ttl(check, 60)],
@@ -31,9 +31,9 @@ fn files(services: &[(&str, &str)]) -> FileDefinitions {
     }
 }
 
-fn alone(id: &str, service: Option<&str>) -> Placed<CheckDefinition> {
-    Placed {
-        place: "checks.json:1".into(),
+fn standalone(id: &str, service: Option<&str>) -> Located<CheckDefinition> {
+    Located {
+        location: "checks.json:1".into(),
         definition: CheckDefinition {
             service_id: service.map(|id| id.parse().unwrap()),
             ..ttl(id, 60)
@@ -42,7 +42,7 @@ fn alone(id: &str, service: Option<&str>) -> Placed<CheckDefinition> {
 }
 
 #[test]
-fn services_of_files_whose_checks_share_an_id_have_one_check_each() {
+fn file_services_sharing_a_check_id_each_get_a_check() {
     let mut fixture = Fixture::new();
     let definitions = files(&[("b", "api"), ("a", "api"), ("c", "api")]);
     fixture.load(&definitions).unwrap();
@@ -53,14 +53,14 @@ fn services_of_files_whose_checks_share_an_id_have_one_check_each() {
     ];
     assert_eq!(owners(&fixture), expected);
     // A reload of these files changes nothing.
-    fixture.told();
+    fixture.take_dirty();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
-    assert!(fixture.told().is_empty());
+    assert!(fixture.take_dirty().is_empty());
 }
 
 #[test]
-fn a_reload_that_adds_a_service_with_a_taken_check_id_leaves_the_old_check() {
+fn reload_leaves_a_taken_check_id_with_its_owner() {
     let mut fixture = Fixture::new();
     fixture.load(&files(&[("b", "api")])).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
@@ -74,7 +74,7 @@ fn a_reload_that_adds_a_service_with_a_taken_check_id_leaves_the_old_check() {
 }
 
 #[test]
-fn a_check_that_passes_to_another_service_begins_anew() {
+fn check_id_that_changes_service_resets_its_status() {
     let mut fixture = Fixture::new();
     fixture.load(&files(&[("a", "api")])).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
@@ -83,10 +83,10 @@ fn a_check_that_passes_to_another_service_begins_anew() {
 }
 
 #[test]
-fn checks_that_stand_alone_in_files_take_none_from_a_service() {
+fn standalone_file_checks_do_not_replace_service_checks() {
     let mut fixture = Fixture::new();
     let mut definitions = files(&[("a", "api"), ("b", "other")]);
-    definitions.checks = vec![alone("api", None), alone("api", Some("b"))];
+    definitions.checks = vec![standalone("api", None), standalone("api", Some("b"))];
     fixture.load(&definitions).unwrap();
     let expected = [
         "api of node: critical",
@@ -98,7 +98,7 @@ fn checks_that_stand_alone_in_files_take_none_from_a_service() {
 }
 
 #[test]
-fn the_newest_registration_has_the_id_and_the_older_service_keeps_its_check() {
+fn latest_registration_gets_the_id_and_older_check_moves() {
     let mut fixture = Fixture::new();
     let register = |fixture: &mut Fixture, id: &str| {
         fixture
@@ -111,9 +111,9 @@ fn the_newest_registration_has_the_id_and_the_older_service_keeps_its_check() {
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
     // The older check receives no more updates, so it expires.
-    fixture.pass_time(50);
+    fixture.advance_secs(50);
     fixture.report("api", Status::Passing, "").unwrap();
-    fixture.pass_time(11);
+    fixture.advance_secs(11);
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
     // Registering it again returns the ID.
@@ -123,7 +123,7 @@ fn the_newest_registration_has_the_id_and_the_older_service_keeps_its_check() {
 }
 
 #[test]
-fn a_file_whose_check_id_is_taken_over_http_keeps_its_check() {
+fn file_check_moves_when_http_takes_its_id() {
     let mut fixture = Fixture::new();
     let definitions = files(&[("a", "api")]);
     fixture.load(&definitions).unwrap();
@@ -156,11 +156,11 @@ fn a_file_whose_check_id_is_taken_over_http_keeps_its_check() {
 }
 
 #[test]
-fn a_check_that_was_kept_for_a_service_of_a_file_is_not_lost_to_another_service() {
+fn persisted_check_of_file_service_keeps_its_id() {
     let mut fixture = Fixture::new();
     let mut definitions = files(&[("b", "other")]);
     fixture.load(&definitions).unwrap();
-    let added = alone("api", Some("b")).definition;
+    let added = standalone("api", Some("b")).definition;
     fixture.core.register_check(fixture.now, added).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.restart();
@@ -178,7 +178,7 @@ fn a_check_that_was_kept_for_a_service_of_a_file_is_not_lost_to_another_service(
 }
 
 #[test]
-fn after_a_restart_no_check_has_the_status_of_another_ones_with_its_id() {
+fn restart_does_not_restore_status_to_the_wrong_check() {
     let mut fixture = Fixture::new();
     fixture.load(&files(&[("b", "api")])).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
@@ -189,7 +189,7 @@ fn after_a_restart_no_check_has_the_status_of_another_ones_with_its_id() {
 }
 
 #[test]
-fn a_check_id_over_http_is_not_taken_by_a_file() {
+fn file_does_not_take_a_check_id_registered_over_http() {
     let mut fixture = Fixture::new();
     fixture
         .try_register("web", "a", &[ttl("api", 60)], false)
@@ -199,7 +199,7 @@ fn a_check_id_over_http_is_not_taken_by_a_file() {
     let expected = ["api of a: critical", "service:b:1 of b: critical"];
     assert_eq!(owners(&fixture), expected);
     // Node checks always get their requested IDs.
-    definitions.checks = vec![alone("api", None)];
+    definitions.checks = vec![standalone("api", None)];
     fixture.load(&definitions).unwrap();
     let expected = [
         "api of node: critical",

@@ -1,14 +1,14 @@
 //! Tests of loading and reloading definitions from configuration files.
 
-use herald_health::{Mechanism, Settings};
+use herald_health::{CheckKind, CheckSettings};
 use herald_types::CheckType;
 
 use super::*;
-use crate::files::{FileDefinitions, FilesError, Placed};
+use crate::files::{FileDefinitions, FilesError, Located};
 
-fn placed<T>(place: &str, definition: T) -> Placed<T> {
-    Placed {
-        place: place.into(),
+fn located<T>(place: &str, definition: T) -> Located<T> {
+    Located {
+        location: place.into(),
         definition,
     }
 }
@@ -21,7 +21,7 @@ fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
             service: service("web", id),
             checks: checks.collect(),
         };
-        placed(&format!("{id}.json:1"), definition)
+        located(&format!("{id}.json:1"), definition)
     });
     FileDefinitions {
         services: services.collect(),
@@ -30,23 +30,23 @@ fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
 }
 
 /// Returns a standalone check.
-fn alone(id: &str, service: Option<&str>) -> Placed<CheckDefinition> {
+fn standalone(id: &str, service: Option<&str>) -> Located<CheckDefinition> {
     let definition = CheckDefinition {
         service_id: service.map(|id| id.parse().unwrap()),
         ..ttl(id, 10)
     };
-    placed(&format!("{id}.json:1"), definition)
+    located(&format!("{id}.json:1"), definition)
 }
 
 fn script() -> CheckDefinition {
-    let settings = Settings {
+    let settings = CheckSettings {
         args: vec!["true".into()],
         interval: seconds(10),
-        ..Settings::default()
+        ..CheckSettings::default()
     };
     CheckDefinition {
         id: Some("script".parse().unwrap()),
-        ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
+        ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
     }
 }
 
@@ -66,22 +66,22 @@ impl Fixture {
 }
 
 #[test]
-fn what_files_define_is_registered_and_told() {
+fn file_definitions_are_registered_and_synced() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[("", 10)])]);
-    definitions.checks = vec![alone("node", None), alone("extra", Some("a"))];
+    definitions.checks = vec![standalone("node", None), standalone("extra", Some("a"))];
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["a"]);
     let checks = ["extra critical", "node critical", "service:a critical"];
     assert_eq!(fixture.checks(), checks);
-    assert_eq!(fixture.told(), ["a", "extra", "node", "service:a"]);
+    assert_eq!(fixture.take_dirty(), ["a", "extra", "node", "service:a"]);
 }
 
 #[test]
-fn checks_that_stand_by_themselves_have_no_type() {
+fn standalone_file_checks_have_no_type() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[("own", 10)])]);
-    definitions.checks = vec![alone("node", None), alone("extra", Some("a"))];
+    definitions.checks = vec![standalone("node", None), standalone("extra", Some("a"))];
     fixture.load(&definitions).unwrap();
     let type_of = |fixture: &Fixture, id: &str| {
         let id = id.parse().unwrap();
@@ -99,56 +99,56 @@ fn checks_that_stand_by_themselves_have_no_type() {
 }
 
 #[test]
-fn a_second_load_adds_removes_and_keeps() {
+fn reload_adds_removes_and_retains() {
     let mut fixture = Fixture::new();
     fixture.register("api", &[ttl("over-http", 60)]);
     let mut first = services(&[("kept", &[("k", 60)]), ("gone", &[("g", 60)])]);
-    first.checks = vec![alone("node", None)];
+    first.checks = vec![standalone("node", None)];
     fixture.load(&first).unwrap();
     fixture.report("k", Status::Passing, "fine").unwrap();
-    fixture.told();
+    fixture.take_dirty();
     let second = services(&[("kept", &[("k", 60), ("k2", 60)]), ("new", &[])]);
     fixture.load(&second).unwrap();
     assert_eq!(fixture.service_ids(), ["kept", "new", "w1"]);
     let checks = ["k passing fine", "k2 critical", "over-http critical"];
     assert_eq!(fixture.checks(), checks);
-    assert_eq!(fixture.told(), ["gone", "new", "g", "k2", "node"]);
+    assert_eq!(fixture.take_dirty(), ["gone", "new", "g", "k2", "node"]);
 }
 
 #[test]
-fn what_is_defined_as_before_is_not_touched() {
+fn unchanged_definition_is_left_alone() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
     fixture.report("c", Status::Passing, "").unwrap();
-    fixture.told();
-    fixture.pass_time(6);
+    fixture.take_dirty();
+    fixture.advance_secs(6);
     fixture.load(&definitions).unwrap();
-    assert!(fixture.told().is_empty());
+    assert!(fixture.take_dirty().is_empty());
     // Its TTL has not restarted either.
-    fixture.pass_time(5);
+    fixture.advance_secs(5);
     assert_eq!(fixture.checks(), ["c critical TTL expired"]);
 }
 
 #[test]
-fn a_changed_definition_keeps_the_status_of_its_checks() {
+fn changed_definition_keeps_check_status() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
     fixture.report("c", Status::Passing, "fine").unwrap();
-    fixture.told();
+    fixture.take_dirty();
     let definition = &mut definitions.services[0].definition;
     definition.service.port = 81;
     definition.checks[0].notes = "other".into();
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.checks(), ["c passing fine"]);
-    assert_eq!(fixture.told(), ["a", "c"]);
+    assert_eq!(fixture.take_dirty(), ["a", "c"]);
     let id = "a".parse().unwrap();
     assert_eq!(fixture.core.state().service(&id).unwrap().port, 81);
 }
 
 #[test]
-fn what_was_registered_over_http_stays() {
+fn http_registrations_survive_reload() {
     let mut fixture = Fixture::new();
     fixture
         .load(&services(&[("w1", &[("c", 10)]), ("w2", &[])]))
@@ -170,7 +170,7 @@ fn what_was_registered_over_http_stays() {
 }
 
 #[test]
-fn what_was_deregistered_over_http_comes_back_with_the_next_load() {
+fn reload_restores_service_deregistered_over_http() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
@@ -184,7 +184,7 @@ fn what_was_deregistered_over_http_comes_back_with_the_next_load() {
 }
 
 #[test]
-fn tags_that_others_set_stay_while_the_files_say_the_same() {
+fn adopted_tags_survive_reload_of_unchanged_files() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[])]);
     definitions.services[0]
@@ -194,26 +194,26 @@ fn tags_that_others_set_stay_while_the_files_say_the_same() {
     fixture.load(&definitions).unwrap();
     let id = "a".parse().unwrap();
     fixture.core.adopt_tags(&id, &["blue".into()].into());
-    fixture.told();
+    fixture.take_dirty();
     fixture.load(&definitions).unwrap();
     assert!(fixture.core.state().service(&id).unwrap().has_tag("blue"));
-    assert!(fixture.told().is_empty());
+    assert!(fixture.take_dirty().is_empty());
 }
 
 #[test]
-fn a_refused_definition_names_its_place_and_nothing_changes() {
+fn rejected_definition_names_its_location_and_changes_nothing() {
     let mut fixture = Fixture::new();
     fixture.load(&services(&[("a", &[("c", 10)])])).unwrap();
-    fixture.told();
+    fixture.take_dirty();
     let with = |check| FileDefinitions {
         checks: vec![check],
         ..services(&[("b", &[])])
     };
     let mut consul = services(&[("b", &[]), ("consul", &[])]);
     consul.services[0].definition.service.port = 1;
-    let unknown = with(alone("x", Some("a")));
-    let reserved = with(alone("serfHealth", None));
-    let program = with(placed("p.json:7", script()));
+    let unknown = with(standalone("x", Some("a")));
+    let reserved = with(standalone("serfHealth", None));
+    let program = with(located("p.json:7", script()));
     for (definitions, text) in [
         (&consul, "consul.json:1: service id \"consul\" is kept"),
         (&unknown, "x.json:1: ServiceID \"a\" does not exist"),
@@ -227,16 +227,16 @@ fn a_refused_definition_names_its_place_and_nothing_changes() {
         assert!(error.starts_with(text), "{error}");
         assert_eq!(fixture.service_ids(), ["a"]);
         assert_eq!(fixture.checks(), ["c critical"]);
-        assert!(fixture.told().is_empty());
+        assert!(fixture.take_dirty().is_empty());
     }
 }
 
 #[test]
-fn a_check_of_a_file_may_belong_to_a_service_registered_over_http() {
+fn file_check_may_belong_to_http_service() {
     let mut fixture = Fixture::new();
     fixture.register("web", &[]);
     let definitions = FileDefinitions {
-        checks: vec![alone("x", Some("w1"))],
+        checks: vec![standalone("x", Some("w1"))],
         ..FileDefinitions::default()
     };
     fixture.load(&definitions).unwrap();
@@ -244,16 +244,16 @@ fn a_check_of_a_file_may_belong_to_a_service_registered_over_http() {
 }
 
 #[test]
-fn programs_run_from_files_where_they_are_enabled_for_all_or_for_files() {
+fn either_script_setting_allows_scripts_from_files() {
     for (all, files) in [(true, false), (false, true)] {
         let limits = Limits {
             enable_script_checks: all,
             enable_local_script_checks: files,
             ..Limits::default()
         };
-        let mut fixture = Fixture::with(limits);
+        let mut fixture = Fixture::with_limits(limits);
         let definitions = FileDefinitions {
-            checks: vec![placed("p.json:7", script())],
+            checks: vec![located("p.json:7", script())],
             ..FileDefinitions::default()
         };
         fixture.load(&definitions).unwrap();
@@ -264,10 +264,10 @@ fn programs_run_from_files_where_they_are_enabled_for_all_or_for_files() {
 }
 
 #[test]
-fn of_definitions_with_equal_ids_the_last_counts() {
+fn last_definition_with_duplicate_id_wins() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[("one", 10)]), ("A", &[("two", 10)])]);
-    definitions.checks = vec![alone("two", None), alone("two", Some("a"))];
+    definitions.checks = vec![standalone("two", None), standalone("two", Some("a"))];
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["A"]);
     // The nested check and the service's standalone one are the same check; the node's is another.
@@ -277,13 +277,13 @@ fn of_definitions_with_equal_ids_the_last_counts() {
 }
 
 #[test]
-fn limits_count_what_there_would_be_in_the_end() {
+fn limits_apply_to_the_resulting_state() {
     let limits = Limits {
-        services_max: 2,
-        checks_max: 2,
+        max_services: 2,
+        max_checks: 2,
         ..Limits::default()
     };
-    let mut fixture = Fixture::with(limits);
+    let mut fixture = Fixture::with_limits(limits);
     fixture
         .load(&services(&[("a", &[("c", 10)]), ("b", &[("d", 10)])]))
         .unwrap();
@@ -308,12 +308,12 @@ fn limits_count_what_there_would_be_in_the_end() {
 }
 
 #[test]
-fn another_limit_of_outputs_holds_for_every_check() {
+fn new_output_limit_applies_to_every_check() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
     let limits = Limits {
-        output_octets_max: 4,
+        max_output_bytes: 4,
         ..Limits::default()
     };
     fixture
@@ -338,7 +338,7 @@ mod arbitrary {
     #[derive(Clone, Debug)]
     enum Event {
         Load(BTreeSet<u8>),
-        LoadRefused(BTreeSet<u8>),
+        LoadRejected(BTreeSet<u8>),
         Register(u8),
         Deregister(u8),
     }
@@ -347,7 +347,7 @@ mod arbitrary {
         let set = || proptest::collection::btree_set(0..6_u8, 0..5);
         prop_oneof![
             3 => set().prop_map(Event::Load),
-            1 => set().prop_map(Event::LoadRefused),
+            1 => set().prop_map(Event::LoadRejected),
             2 => (0..6_u8).prop_map(Event::Register),
             1 => (0..6_u8).prop_map(Event::Deregister),
         ]
@@ -367,7 +367,7 @@ mod arbitrary {
 
     proptest! {
         #[test]
-        fn files_and_http_each_keep_what_is_theirs(
+        fn files_and_http_each_own_their_registrations(
             events in proptest::collection::vec(event(), 0..20)
         ) {
             let mut fixture = Fixture::new();
@@ -381,9 +381,9 @@ mod arbitrary {
                         present.extend(&numbers);
                         of_files = numbers;
                     }
-                    Event::LoadRefused(numbers) => {
+                    Event::LoadRejected(numbers) => {
                         let mut definitions = definitions(&numbers);
-                        definitions.checks.push(alone("serfHealth", None));
+                        definitions.checks.push(standalone("serfHealth", None));
                         prop_assert!(fixture.load(&definitions).is_err());
                     }
                     Event::Register(number) => {

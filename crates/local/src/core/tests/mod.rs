@@ -2,14 +2,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-mod turns;
+mod scheduling;
 
 use super::*;
 use crate::definition::tests::{service, ttl};
 use crate::error::MaintenanceError;
-use crate::kept::DiskContent;
+use crate::journal::JournalContent;
 use herald_base::clock;
-use herald_health::Mechanism;
+use herald_health::CheckKind;
 use herald_types::Address;
 
 fn seconds(count: u64) -> Duration {
@@ -23,10 +23,10 @@ pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
 
 /// Returns the same agent after a restart, with the wall clock advanced from [`WALL`] to `wall`.
 pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
-    let mut found = DiskContent::default();
+    let mut found = JournalContent::default();
     let records = core.all_registrations().into_iter();
     for record in records.chain(core.all_states(now, WALL)) {
-        found.take(record);
+        found.apply(record);
     }
     let mut next = Core::new(Limits::default(), false, "n1".parse().unwrap(), 8);
     next.restore(now, wall, found);
@@ -40,10 +40,10 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn new() -> Self {
-        Self::with(Limits::default())
+        Self::with_limits(Limits::default())
     }
 
-    fn with(limits: Limits) -> Self {
+    fn with_limits(limits: Limits) -> Self {
         Self {
             core: Core::new(limits, true, "n1".parse().unwrap(), 7),
             now: clock::now(),
@@ -74,11 +74,11 @@ impl Fixture {
         status: Status,
         output: &str,
     ) -> Result<(), ReportError> {
-        let report = Report {
+        let report = CheckResult {
             status,
             output: output.into(),
         };
-        self.core.report(self.now, &id.parse().unwrap(), report)
+        self.core.update_ttl(self.now, &id.parse().unwrap(), report)
     }
 
     /// Restarts the agent, without loading its files.
@@ -86,7 +86,7 @@ impl Fixture {
         self.core = restarted(&self.core, self.now, WALL);
     }
 
-    pub(super) fn pass_time(&mut self, count: u64) {
+    pub(super) fn advance_secs(&mut self, count: u64) {
         self.now += seconds(count);
         self.core.tick(self.now);
     }
@@ -101,7 +101,7 @@ impl Fixture {
     }
 
     /// Takes the IDs that were marked for syncing since the last call.
-    pub(super) fn told(&mut self) -> Vec<String> {
+    pub(super) fn take_dirty(&mut self) -> Vec<String> {
         let pending = self.core.pending().take();
         let services = pending.services.iter().map(ToString::to_string);
         services
@@ -115,15 +115,15 @@ fn check(id: &str) -> CheckId {
 }
 
 #[test]
-fn a_registration_tells_the_catalog_of_the_service_and_its_checks() {
+fn registration_marks_service_and_checks_dirty() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("", 10)]);
-    assert_eq!(agent.told(), ["w1", "service:w1"]);
+    assert_eq!(agent.take_dirty(), ["w1", "service:w1"]);
     assert_eq!(agent.checks(), ["service:w1 critical"]);
 }
 
 #[test]
-fn checks_not_in_a_new_registration_stay_and_keep_the_old_name_of_their_service() {
+fn omitted_checks_are_retained_with_old_service_name() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
     agent.register("site", &[ttl("new", 10)]);
@@ -133,19 +133,19 @@ fn checks_not_in_a_new_registration_stay_and_keep_the_old_name_of_their_service(
 }
 
 #[test]
-fn checks_not_in_a_new_registration_go_when_that_is_asked_for() {
+fn omitted_checks_are_removed_with_replace_checks() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
-    agent.told();
+    agent.take_dirty();
     agent
         .try_register("web", "w1", &[ttl("new", 10)], true)
         .unwrap();
     assert_eq!(agent.checks(), ["new critical"]);
-    assert_eq!(agent.told(), ["w1", "new", "old"]);
+    assert_eq!(agent.take_dirty(), ["w1", "new", "old"]);
 }
 
 #[test]
-fn a_present_check_keeps_status_and_output() {
+fn existing_check_keeps_status_and_output() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "hi").unwrap();
@@ -156,7 +156,7 @@ fn a_present_check_keeps_status_and_output() {
 }
 
 #[test]
-fn a_check_registered_again_by_itself_keeps_status_and_output_too() {
+fn reregistered_standalone_check_keeps_status_and_output() {
     let mut agent = Fixture::new();
     let mut definition = ttl("a", 10);
     agent
@@ -170,7 +170,7 @@ fn a_check_registered_again_by_itself_keeps_status_and_output_too() {
 }
 
 #[test]
-fn a_check_without_id_takes_its_name() {
+fn check_id_defaults_to_its_name() {
     let mut agent = Fixture::new();
     let mut definition = ttl("", 10);
     let error = agent.core.register_check(agent.now, definition.clone());
@@ -181,85 +181,85 @@ fn a_check_without_id_takes_its_name() {
 }
 
 #[test]
-fn a_missed_time_to_live_is_told_at_once() {
+fn expired_ttl_is_synced_immediately() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "hi").unwrap();
-    agent.told();
-    agent.pass_time(9);
-    assert_eq!(agent.told(), [] as [&str; 0]);
-    agent.pass_time(1);
-    assert_eq!(agent.told(), ["a"]);
+    agent.take_dirty();
+    agent.advance_secs(9);
+    assert_eq!(agent.take_dirty(), [] as [&str; 0]);
+    agent.advance_secs(1);
+    assert_eq!(agent.take_dirty(), ["a"]);
     let text = "TTL expired (last output before timeout follows): hi";
     assert_eq!(agent.checks(), [format!("a critical {text}")]);
 }
 
 #[test]
-fn another_output_alone_is_told_later_and_a_status_at_once() {
+fn output_sync_is_deferred_but_status_sync_is_immediate() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 1000)]);
     agent.report("a", Status::Passing, "one").unwrap();
-    agent.told();
+    agent.take_dirty();
     agent.report("a", Status::Passing, "two").unwrap();
     assert_eq!(agent.checks(), ["a passing two"]);
-    assert!(agent.core.output_waits(&check("a")));
-    agent.pass_time(299);
+    assert!(agent.core.is_output_deferred(&check("a")));
+    agent.advance_secs(299);
     agent.report("a", Status::Passing, "three").unwrap();
-    assert_eq!(agent.told(), [] as [&str; 0]);
-    agent.pass_time(1);
-    assert_eq!(agent.told(), ["a"]);
+    assert_eq!(agent.take_dirty(), [] as [&str; 0]);
+    agent.advance_secs(1);
+    assert_eq!(agent.take_dirty(), ["a"]);
     agent.report("a", Status::Passing, "four").unwrap();
     agent.report("a", Status::Warning, "five").unwrap();
-    assert_eq!(agent.told(), ["a"]);
-    assert!(!agent.core.output_waits(&check("a")));
+    assert_eq!(agent.take_dirty(), ["a"]);
+    assert!(!agent.core.is_output_deferred(&check("a")));
 }
 
 #[test]
-fn a_heartbeat_without_news_tells_nobody() {
+fn unchanged_heartbeat_triggers_no_sync() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "").unwrap();
-    agent.told();
+    agent.take_dirty();
     let generation = agent.core.generation();
     agent.report("a", Status::Passing, "").unwrap();
     assert_eq!(agent.core.generation(), generation);
-    assert_eq!(agent.told(), [] as [&str; 0]);
+    assert_eq!(agent.take_dirty(), [] as [&str; 0]);
 }
 
 #[test]
-fn a_service_critical_for_too_long_goes_with_all_its_checks() {
+fn service_critical_for_too_long_is_removed_with_its_checks() {
     let mut agent = Fixture::new();
     let mut reaping = ttl("a", 10);
     reaping.deregister_critical_service_after = Some(seconds(5));
     reaping.status = Some(Status::Passing);
     agent.register("web", &[reaping, ttl("b", 100)]);
-    agent.pass_time(10);
-    agent.pass_time(4);
+    agent.advance_secs(10);
+    agent.advance_secs(4);
     assert_eq!(agent.core.state().services().count(), 1);
-    agent.told();
-    agent.pass_time(1);
+    agent.take_dirty();
+    agent.advance_secs(1);
     assert_eq!(agent.core.state().services().count(), 0);
     assert_eq!(agent.checks(), [] as [&str; 0]);
-    assert_eq!(agent.told(), ["w1", "a", "b"]);
-    assert_eq!(agent.core.next(), None);
+    assert_eq!(agent.take_dirty(), ["w1", "a", "b"]);
+    assert_eq!(agent.core.next_deadline(), None);
 }
 
 #[test]
-fn checks_of_the_node_remove_no_service() {
+fn node_checks_never_deregister_a_service() {
     let mut agent = Fixture::new();
     let mut reaping = ttl("a", 10);
     reaping.deregister_critical_service_after = Some(seconds(5));
     agent.core.register_check(agent.now, reaping).unwrap();
-    agent.pass_time(10);
-    agent.pass_time(300);
+    agent.advance_secs(10);
+    agent.advance_secs(300);
     assert_eq!(agent.checks(), ["a critical TTL expired"]);
-    assert_eq!(agent.core.next(), None);
+    assert_eq!(agent.core.next_deadline(), None);
 }
 
 #[test]
 fn reports_are_only_for_ttl_checks() {
     let mut agent = Fixture::new();
-    agent.core.node_maintenance(agent.now, Some(""));
+    agent.core.set_node_maintenance(agent.now, Some(""));
     assert!(matches!(
         agent.report("_node_maintenance", Status::Passing, ""),
         Err(ReportError::NotTtl { .. })
@@ -271,13 +271,13 @@ fn reports_are_only_for_ttl_checks() {
 }
 
 #[test]
-fn a_drain_holds_for_its_time_against_the_same_instance() {
+fn drain_survives_reregistration_for_its_hold_time() {
     let (mut agent, id) = (Fixture::new(), "w1".parse().unwrap());
     let drain = |agent: &mut Fixture| {
         let (now, kind) = (agent.now, ServiceMaintenance::Drain);
         agent
             .core
-            .service_maintenance(now, &id, kind, Some(""))
+            .set_service_maintenance(now, &id, kind, Some(""))
             .unwrap();
     };
     let is_drained = |agent: &Fixture| agent.core.state().checks().count() == 1;
@@ -287,9 +287,9 @@ fn a_drain_holds_for_its_time_against_the_same_instance() {
         agent
             .try_register("web", "w1", &[], replace_checks)
             .unwrap();
-        agent.pass_time(29);
+        agent.advance_secs(29);
         assert!(is_drained(&agent));
-        agent.pass_time(1);
+        agent.advance_secs(1);
         assert!(!is_drained(&agent));
     }
 
@@ -297,7 +297,7 @@ fn a_drain_holds_for_its_time_against_the_same_instance() {
     drain(&mut agent);
     agent.register("web", &[]);
     drain(&mut agent);
-    agent.pass_time(300);
+    agent.advance_secs(300);
     assert!(is_drained(&agent));
     agent.register("web", &[]);
     assert!(!is_drained(&agent));
@@ -310,7 +310,7 @@ fn a_drain_holds_for_its_time_against_the_same_instance() {
     // A restart restarts the hold time, and the drain still ends with it.
     agent.restart();
     assert!(is_drained(&agent));
-    agent.pass_time(30);
+    agent.advance_secs(30);
     assert!(!is_drained(&agent));
 }
 
@@ -322,10 +322,10 @@ fn maintenance_keeps_its_first_reason_and_ends() {
     for reason in ["first", "second"] {
         agent
             .core
-            .service_maintenance(now, &id, ServiceMaintenance::Manual, Some(reason))
+            .set_service_maintenance(now, &id, ServiceMaintenance::Manual, Some(reason))
             .unwrap();
     }
-    agent.core.node_maintenance(now, Some(""));
+    agent.core.set_node_maintenance(now, Some(""));
     assert_eq!(
         agent.checks(),
         [
@@ -351,11 +351,11 @@ fn maintenance_keeps_its_first_reason_and_ends() {
     assert_eq!(agent.core.state().health(&id).as_str(), "maintenance");
     agent
         .core
-        .service_maintenance(now, &id, ServiceMaintenance::Manual, None)
+        .set_service_maintenance(now, &id, ServiceMaintenance::Manual, None)
         .unwrap();
-    agent.core.node_maintenance(now, None);
+    agent.core.set_node_maintenance(now, None);
     assert_eq!(agent.core.state().health(&id).as_str(), "passing");
-    let unknown = agent.core.service_maintenance(
+    let unknown = agent.core.set_service_maintenance(
         now,
         &"nope".parse().unwrap(),
         ServiceMaintenance::Manual,
@@ -365,20 +365,20 @@ fn maintenance_keeps_its_first_reason_and_ends() {
 }
 
 #[test]
-fn a_refused_registration_changes_nothing() {
+fn rejected_registration_changes_nothing() {
     let limits = Limits {
-        services_max: 1,
-        checks_max: 1,
+        max_services: 1,
+        max_checks: 1,
         ..Limits::default()
     };
-    let mut agent = Fixture::with(limits);
+    let mut agent = Fixture::with_limits(limits);
     agent.register("web", &[ttl("a", 10)]);
-    agent.told();
+    agent.take_dirty();
     let before = agent.checks();
-    let script = Mechanism::validated(herald_health::Settings {
+    let script = CheckKind::from_settings(herald_health::CheckSettings {
         args: vec!["/bin/true".into()],
         interval: seconds(1),
-        ..herald_health::Settings::default()
+        ..herald_health::CheckSettings::default()
     });
     let script = CheckDefinition {
         id: Some(check("a")),
@@ -427,24 +427,24 @@ fn a_refused_registration_changes_nothing() {
     let error = agent.core.register_service(agent.now, definition, true);
     assert_eq!(error, Err(RegisterError::ServiceAddress));
     assert_eq!(agent.checks(), before);
-    assert_eq!(agent.told(), [] as [&str; 0]);
+    assert_eq!(agent.take_dirty(), [] as [&str; 0]);
     let name = &agent.core.state().services().next().unwrap().name;
     assert_eq!(name.as_str(), "web");
 }
 
 #[test]
-fn a_removed_check_has_no_deadline_left() {
+fn removed_check_leaves_no_timer() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "one").unwrap();
     agent.report("a", Status::Passing, "two").unwrap();
     agent.core.deregister_check(&check("a")).unwrap();
-    assert_eq!(agent.core.next(), None);
+    assert_eq!(agent.core.next_deadline(), None);
     assert!(agent.core.deregister_check(&check("a")).is_err());
 }
 
 #[test]
-fn a_check_that_moves_to_another_service_does_not_go_with_the_first() {
+fn check_taken_by_another_service_survives_removal_of_the_first() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent
@@ -458,8 +458,8 @@ fn a_check_that_moves_to_another_service_does_not_go_with_the_first() {
 }
 
 #[test]
-fn the_checks_that_herald_makes_itself_cannot_be_registered() {
-    let mut agent = Fixture::with(Limits::default());
+fn reserved_check_ids_cannot_be_registered() {
+    let mut agent = Fixture::with_limits(Limits::default());
     for id in [
         "serfHealth",
         "_NODE_maintenance",

@@ -9,8 +9,8 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
 
-use super::{Directory, LogStore, Peer, ServerId, Tasks, Types};
-use crate::types::Reply;
+use super::{LogStore, Peer, ServerId, Tasks, TempDir, Types};
+use crate::types::ApplyResult;
 
 impl From<u64> for ServerId {
     fn from(id: u64) -> Self {
@@ -29,13 +29,13 @@ impl Default for Peer {
 
 /// A state machine that tracks only the applied index and the membership.
 #[derive(Clone, Default)]
-struct Position {
+struct MinimalStateMachine {
     applied: Option<LogIdOf<Types>>,
     servers: StoredMembershipOf<Types>,
     snapshot: Arc<Mutex<Option<SnapshotMetaOf<Types>>>>,
 }
 
-impl RaftSnapshotBuilder<Types> for Position {
+impl RaftSnapshotBuilder<Types> for MinimalStateMachine {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, ()>> {
@@ -48,7 +48,7 @@ impl RaftSnapshotBuilder<Types> for Position {
     }
 }
 
-impl RaftStateMachine<Types> for Position {
+impl RaftStateMachine<Types> for MinimalStateMachine {
     type SnapshotData = ();
     type SnapshotBuilder = Self;
 
@@ -69,7 +69,7 @@ impl RaftStateMachine<Types> for Position {
                 self.servers = StoredMembershipOf::<Types>::new(Some(entry.log_id), servers);
             }
             if let Some(responder) = responder {
-                responder.send(Reply(None));
+                responder.send(ApplyResult(None));
             }
         }
         Ok(())
@@ -94,37 +94,39 @@ impl RaftStateMachine<Types> for Position {
 
 struct Builder {
     on_disk: bool,
-    recent_max: usize,
+    max_recent: usize,
 }
 
-impl StoreBuilder<Types, LogStore, Position, (Directory, Tasks)> for Builder {
-    async fn build(&self) -> Result<((Directory, Tasks), LogStore, Position), StorageError<Types>> {
-        let (directory, tasks) = (Directory::new(), Tasks::new());
+impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Builder {
+    async fn build(
+        &self,
+    ) -> Result<((TempDir, Tasks), LogStore, MinimalStateMachine), StorageError<Types>> {
+        let (directory, tasks) = (TempDir::new(), Tasks::new());
         let path = self.on_disk.then_some(directory.0.as_path());
-        let log = LogStore::open_with(path, self.recent_max, &tasks).unwrap();
-        Ok(((directory, tasks), log, Position::default()))
+        let log = LogStore::open_with(path, self.max_recent, &tasks).unwrap();
+        Ok(((directory, tasks), log, MinimalStateMachine::default()))
     }
 }
 
-async fn conforms(on_disk: bool, recent_max: usize) {
+async fn run_suite(on_disk: bool, max_recent: usize) {
     let builder = Builder {
         on_disk,
-        recent_max,
+        max_recent,
     };
     Suite::test_all(builder).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_log_in_memory_conforms() {
-    conforms(false, usize::MAX).await;
+async fn in_memory_log_conforms() {
+    run_suite(false, usize::MAX).await;
 }
 
 #[tokio::test]
-async fn a_log_on_disk_conforms() {
-    conforms(true, usize::MAX).await;
+async fn on_disk_log_conforms() {
+    run_suite(true, usize::MAX).await;
 }
 
 #[tokio::test]
-async fn a_log_that_keeps_nothing_in_memory_conforms() {
-    conforms(true, 0).await;
+async fn on_disk_log_without_cache_conforms() {
+    run_suite(true, 0).await;
 }

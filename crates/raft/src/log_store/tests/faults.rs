@@ -8,17 +8,17 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::{Condition, Directory, LogStore, OpenError, Tasks};
-use super::{all, append, close, command, commands, open, position};
-use crate::log_store::record::seal;
+use super::{LogStatus, LogStore, OpenError, Tasks, TempDir};
+use super::{append, close, command, commands, make_log_id, open, read_all};
+use crate::log_store::record::add_checksum;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
 use crate::types::Types;
 
-const DIRECTORY: &str = "HERALD_TEST_LOG";
-/// The test that acts as the child process when [`DIRECTORY`] is set.
-const THIS: &str = "raft::log_store::tests::faults::acknowledged_entries_survive_a_kill";
+const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
+/// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
+const CHILD_TEST: &str = "raft::log_store::tests::faults::acknowledged_entries_survive_a_kill";
 
 /// Appends with 16 writes in flight and prints each acknowledged index, until it is killed or a
 /// write fails. Then prints the error.
@@ -27,74 +27,77 @@ async fn run_as_child(directory: &str) {
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
     let mut waiting = std::collections::VecDeque::new();
     for index in 0.. {
-        let (caller, told) = Types::oneshot();
-        let appended = log.append([command(1, index, 1_000)], IOFlushed::signal(caller));
+        let (sender, pending) = Types::oneshot();
+        let appended = log.append([command(1, index, 1_000)], IOFlushed::signal(sender));
         if appended.await.is_ok() {
-            waiting.push_back((index, told));
+            waiting.push_back((index, pending));
         }
-        if waiting.len() == 16 || log.condition().borrow().clone() != Condition::Open {
-            let Some((index, told)) = waiting.pop_front() else {
+        if waiting.len() == 16 || log.subscribe_status().borrow().clone() != LogStatus::Open {
+            let Some((index, pending)) = waiting.pop_front() else {
                 break;
             };
-            match told.await.unwrap() {
+            match pending.await.unwrap() {
                 Ok(()) => println!("acknowledged {index}"),
                 Err(error) => println!("failed {error}"),
             }
         }
     }
-    let mut condition = log.condition();
-    let failed = condition.wait_for(|now| *now != Condition::Open).await;
-    assert!(matches!(&*failed.unwrap(), Condition::Failed(_)));
+    let mut status = log.subscribe_status();
+    let failed = status.wait_for(|now| *now != LogStatus::Open).await;
+    assert!(matches!(&*failed.unwrap(), LogStatus::Failed(_)));
     // The same process can reopen the log.
     let again = append(&mut log, vec![command(1, 0, 1)]).await.unwrap_err();
     println!("later {again}");
     drop(log);
     match LogStore::open(Some(Path::new(directory)), &tasks) {
-        Ok(mut log) => println!("reopened {}", all(&mut log).await.len()),
+        Ok(mut log) => println!("reopened {}", read_all(&mut log).await.len()),
         Err(error) => println!("not reopened {error}"),
     }
 }
 
-fn start(directory: &Directory, shell: &str) -> Child {
+fn spawn_child(directory: &TempDir, shell: &str) -> Child {
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{shell} exec \"$0\" \"$@\"")]);
     command.arg(program);
-    command.args([THIS, "--exact", "--nocapture"]);
-    command.env(DIRECTORY, &directory.0);
+    command.args([CHILD_TEST, "--exact", "--nocapture"]);
+    command.env(DIRECTORY_ENV, &directory.0);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command.spawn().unwrap()
 }
 
 /// Parses the index that a line of the child's output acknowledges.
-fn acknowledged(line: &str) -> Option<u64> {
+fn parse_acknowledged(line: &str) -> Option<u64> {
     let (_, index) = line.split_once("acknowledged ")?;
     index.parse().ok()
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_a_kill() {
-    if let Ok(directory) = std::env::var(DIRECTORY) {
+async fn acknowledged_entries_survive_a_kill() {
+    if let Ok(directory) = std::env::var(DIRECTORY_ENV) {
         return run_as_child(&directory).await;
     }
-    let directory = Directory::new();
+    let directory = TempDir::new();
     for lines in [1, 40, 333] {
         drop(fs::remove_dir_all(&directory.0));
-        let mut child = start(&directory, "");
+        let mut child = spawn_child(&directory, "");
         let output = BufReader::new(child.stdout.take().unwrap());
-        let mut told = output.lines().map_while(Result::ok);
-        let mut last = told
+        let mut pending = output.lines().map_while(Result::ok);
+        let mut last = pending
             .by_ref()
-            .filter_map(|line| acknowledged(&line))
+            .filter_map(|line| parse_acknowledged(&line))
             .nth(lines);
         child.kill().unwrap();
         child.wait().unwrap();
         // Also count what it printed just before the kill.
-        last = told.filter_map(|line| acknowledged(&line)).last().or(last);
+        last = pending
+            .filter_map(|line| parse_acknowledged(&line))
+            .last()
+            .or(last);
         let last = last.unwrap();
         let tasks = Tasks::new();
         let mut log = open(&directory, &tasks);
-        let entries = all(&mut log).await;
+        let entries = read_all(&mut log).await;
         assert!(entries.len() as u64 > last, "{} of {last}", entries.len());
         for (index, entry) in (0..).zip(entries) {
             assert_eq!(entry, command(1, index, 1_000));
@@ -104,13 +107,13 @@ async fn what_was_acknowledged_survives_a_kill() {
 }
 
 #[tokio::test]
-async fn a_write_that_fails_ends_the_log_and_loses_nothing() {
-    let directory = Directory::new();
+async fn failed_write_closes_the_log_without_loss() {
+    let directory = TempDir::new();
     // The shell's unit is 512 or 1,024 bytes, so the limit is a few megabytes.
-    let child = start(&directory, "trap '' XFSZ; ulimit -f 6000;");
+    let child = spawn_child(&directory, "trap '' XFSZ; ulimit -f 6000;");
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    let last = text.lines().filter_map(acknowledged).next_back();
+    let last = text.lines().filter_map(parse_acknowledged).next_back();
     assert!(text.contains("failed log "), "{text}");
     assert!(
         text.contains("later the log accepts no more writes: "),
@@ -119,13 +122,13 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing() {
     assert!(text.contains("eopened "), "{text}");
     let after_failure = text.split_once("failed ").unwrap().1;
     assert_eq!(
-        acknowledged(after_failure),
+        parse_acknowledged(after_failure),
         None,
         "nothing is acknowledged after the failure"
     );
     let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
-    let entries = all(&mut log).await;
+    let entries = read_all(&mut log).await;
     let last = last.unwrap();
     assert!(entries.len() as u64 > last, "{} of {last}", entries.len());
     // Without the limit, the log accepts writes again.
@@ -134,27 +137,27 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing() {
 }
 
 /// Creates and closes a log of 300 entries, and returns the file's content.
-async fn made(directory: &Directory) -> Vec<u8> {
+async fn create_log(directory: &TempDir) -> Vec<u8> {
     let tasks = Tasks::new();
     let mut log = open(directory, &tasks);
     append(&mut log, commands(0..300)).await.unwrap();
-    log.save_committed(Some(position(1, 200))).await.unwrap();
+    log.save_committed(Some(make_log_id(1, 200))).await.unwrap();
     close(log).await;
     fs::read(directory.file()).unwrap()
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_an_entry_is_told_with_the_repair() {
-    let directory = Directory::new();
-    let mut octets = made(&directory).await;
+async fn flipped_bit_is_reported_with_the_remedy() {
+    let directory = TempDir::new();
+    let mut bytes = create_log(&directory).await;
     let value = 77_u64.to_be_bytes().repeat(12);
-    let at = octets
+    let at = bytes
         .windows(value.len())
         .position(|window| window == value);
-    octets[at.unwrap() + 5] ^= 4;
-    fs::write(directory.file(), &octets).unwrap();
+    bytes[at.unwrap() + 5] ^= 4;
+    fs::write(directory.file(), &bytes).unwrap();
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
-    assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
+    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     let text = error.to_string();
     let path = directory.file().display().to_string();
     assert!(
@@ -169,41 +172,45 @@ async fn a_flipped_bit_in_an_entry_is_told_with_the_repair() {
 }
 
 #[tokio::test]
-async fn damage_anywhere_is_refused_or_harmless() {
-    let directory = Directory::new();
-    let octets = made(&directory).await;
+async fn corruption_is_detected_or_harmless() {
+    let directory = TempDir::new();
+    let bytes = create_log(&directory).await;
     let tasks = Tasks::new();
-    let mut refused = 0;
-    let used: Vec<usize> = (0..octets.len()).filter(|at| octets[*at] != 0).collect();
+    let mut rejected = 0;
+    let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
     for at in used.iter().step_by(used.len() / 40) {
-        let mut damaged = octets.clone();
+        let mut damaged = bytes.clone();
         damaged[*at] ^= 0x10;
         fs::write(directory.file(), &damaged).unwrap();
         match LogStore::open(Some(&directory.0), &tasks) {
             Err(error) => {
-                assert!(matches!(error, OpenError::Damaged { .. }), "{at}: {error}");
-                refused += 1;
+                assert!(matches!(error, OpenError::Corrupt { .. }), "{at}: {error}");
+                rejected += 1;
             }
             Ok(mut log) => {
-                assert_eq!(all(&mut log).await, commands(0..300), "octet {at}");
+                assert_eq!(read_all(&mut log).await, commands(0..300), "octet {at}");
                 close(log).await;
             }
         }
     }
     // Most pages are free, left over from earlier transactions.
-    assert!(refused > 2, "{refused} of 40");
+    assert!(rejected > 2, "{rejected} of 40");
 }
 
 #[tokio::test]
-async fn a_file_that_was_cut_short_is_refused_or_whole() {
-    let directory = Directory::new();
-    let octets = made(&directory).await;
-    for length in [1, 100, 4_096, 5_000, octets.len() / 2, octets.len() - 1] {
-        fs::write(directory.file(), &octets[..length]).unwrap();
+async fn truncated_file_is_rejected_or_intact() {
+    let directory = TempDir::new();
+    let bytes = create_log(&directory).await;
+    for length in [1, 100, 4_096, 5_000, bytes.len() / 2, bytes.len() - 1] {
+        fs::write(directory.file(), &bytes[..length]).unwrap();
         match LogStore::open(Some(&directory.0), &Tasks::new()) {
-            Err(error) => assert!(matches!(error, OpenError::Damaged { .. }), "{error}"),
+            Err(error) => assert!(matches!(error, OpenError::Corrupt { .. }), "{error}"),
             Ok(mut log) => {
-                assert_eq!(all(&mut log).await, commands(0..300), "{length} octets");
+                assert_eq!(
+                    read_all(&mut log).await,
+                    commands(0..300),
+                    "{length} octets"
+                );
                 close(log).await;
             }
         }
@@ -211,14 +218,14 @@ async fn a_file_that_was_cut_short_is_refused_or_whole() {
 }
 
 #[tokio::test]
-async fn a_log_of_a_later_build_is_refused_and_left_alone() {
-    let directory = Directory::new();
-    made(&directory).await;
+async fn newer_format_is_rejected_and_left_unchanged() {
+    let directory = TempDir::new();
+    create_log(&directory).await;
     {
         let database = redb::Database::open(directory.file()).unwrap();
         let write = database.begin_write().unwrap();
         let facts = redb::TableDefinition::<&str, &[u8]>::new("facts");
-        let format = seal(b"format", 2_u16.to_be_bytes().to_vec());
+        let format = add_checksum(b"format", 2_u16.to_be_bytes().to_vec());
         let mut table = write.open_table(facts).unwrap();
         table.insert("format", format.as_slice()).unwrap();
         drop(table);
@@ -227,15 +234,15 @@ async fn a_log_of_a_later_build_is_refused_and_left_alone() {
     for _ in 0..2 {
         let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
         assert!(
-            matches!(error, OpenError::Newer { found: 2, .. }),
+            matches!(error, OpenError::NewerFormat { found: 2, .. }),
             "{error}"
         );
     }
 }
 
 #[tokio::test]
-async fn a_file_that_was_never_finished_is_made_anew() {
-    let directory = Directory::new();
+async fn unfinished_file_is_recreated() {
+    let directory = TempDir::new();
     fs::create_dir_all(&directory.0).unwrap();
     let unfinished = directory.0.join("log.redb.new");
     fs::write(&unfinished, "half").unwrap();
@@ -245,21 +252,21 @@ async fn a_file_that_was_never_finished_is_made_anew() {
 }
 
 #[tokio::test]
-async fn what_was_committed_is_known_after_a_kill() {
-    let directory = Directory::new();
+async fn commit_index_survives_a_kill() {
+    let directory = TempDir::new();
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(&directory.0), &tasks).unwrap();
     let entries = (0..5).map(|index| command(1, index, 8)).collect();
     append(&mut log, entries).await.unwrap();
-    log.save_committed(Some(position(1, 3))).await.unwrap();
+    log.save_committed(Some(make_log_id(1, 3))).await.unwrap();
     // Copy the files as kill -9 would leave them, without anything that no transaction has written.
-    let image = Directory::new();
+    let image = TempDir::new();
     fs::create_dir_all(&image.0).unwrap();
     for entry in fs::read_dir(&directory.0).unwrap() {
         let path = entry.unwrap().path();
         fs::copy(&path, image.0.join(path.file_name().unwrap())).unwrap();
     }
     let mut log = LogStore::open(Some(&image.0), &tasks).unwrap();
-    assert_eq!(log.read_committed().await.unwrap(), Some(position(1, 3)));
+    assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 3)));
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }

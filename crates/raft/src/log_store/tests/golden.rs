@@ -14,8 +14,8 @@ use openraft::EntryPayload;
 use openraft::alias::{EntryOf, VoteOf};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
-use super::{Directory, ServerId, Tasks, Types};
-use super::{all, append, close, command, open, position, servers};
+use super::{ServerId, Tasks, TempDir, Types};
+use super::{append, close, command, make_log_id, membership, open, read_all};
 
 fn path() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/1.redb.gz")
@@ -23,11 +23,11 @@ fn path() -> PathBuf {
 
 fn entries() -> Vec<EntryOf<Types>> {
     let blank = EntryOf::<Types> {
-        log_id: position(2, 11),
+        log_id: make_log_id(2, 11),
         payload: EntryPayload::Blank,
     };
     let mut entries: Vec<_> = (0..10).map(|index| command(1, index, 40)).collect();
-    entries.extend([servers(10), blank, command(3, 12, 9_000)]);
+    entries.extend([membership(10), blank, command(3, 12, 9_000)]);
     entries
 }
 
@@ -36,46 +36,49 @@ fn vote() -> VoteOf<Types> {
 }
 
 async fn write_golden_log() {
-    let directory = Directory::new();
+    let directory = TempDir::new();
     let mut log = open(&directory, &Tasks::new());
     log.save_vote(&vote()).await.unwrap();
-    log.set_cluster(0x0123_4567_89ab_cdef).await.unwrap();
+    log.set_cluster_id(0x0123_4567_89ab_cdef).await.unwrap();
     log.set_owner(ServerId(7)).await.unwrap();
     log.set_snapshot_record(Bytes::from_static(b"golden"))
         .await
         .unwrap();
     append(&mut log, entries()).await.unwrap();
-    log.save_committed(Some(position(2, 11))).await.unwrap();
-    log.purge(position(1, 3)).await.unwrap();
+    log.save_committed(Some(make_log_id(2, 11))).await.unwrap();
+    log.purge(make_log_id(1, 3)).await.unwrap();
     close(log).await;
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let file = File::open(directory.file()).unwrap();
     GzEncoder::new(file, Compression::best())
-        .read_to_end(&mut octets)
+        .read_to_end(&mut bytes)
         .unwrap();
     fs::create_dir_all(path().parent().unwrap()).unwrap();
-    fs::write(path(), octets).unwrap();
+    fs::write(path(), bytes).unwrap();
 }
 
 #[tokio::test]
-async fn a_log_of_format_1_reads_as_it_was_written() {
+async fn golden_log_of_format_1_is_readable() {
     if !path().exists() {
         write_golden_log().await;
         panic!("wrote {}: commit it", path().display());
     }
-    let directory = Directory::new();
+    let directory = TempDir::new();
     fs::create_dir_all(&directory.0).unwrap();
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let file = File::open(path()).unwrap();
-    GzDecoder::new(file).read_to_end(&mut octets).unwrap();
-    fs::write(directory.file(), octets).unwrap();
+    GzDecoder::new(file).read_to_end(&mut bytes).unwrap();
+    fs::write(directory.file(), bytes).unwrap();
     let mut log = open(&directory, &Tasks::new());
-    assert_eq!(all(&mut log).await, entries()[4..]);
+    assert_eq!(read_all(&mut log).await, entries()[4..]);
     assert_eq!(log.read_vote().await.unwrap(), Some(vote()));
-    assert_eq!(log.cluster(), Some(0x0123_4567_89ab_cdef));
+    assert_eq!(log.cluster_id(), Some(0x0123_4567_89ab_cdef));
     assert_eq!(log.owner(), Some(ServerId(7)));
     assert_eq!(log.snapshot_record().unwrap(), "golden");
-    assert_eq!(log.read_committed().await.unwrap(), Some(position(2, 11)));
+    assert_eq!(
+        log.read_committed().await.unwrap(),
+        Some(make_log_id(2, 11))
+    );
     let state = log.get_log_state().await.unwrap();
-    assert_eq!(state.last_purged_log_id, Some(position(1, 3)));
+    assert_eq!(state.last_purged_log_id, Some(make_log_id(1, 3)));
 }

@@ -22,13 +22,13 @@ use openraft::{EntryPayload, Membership};
 use herald_base::task::Tasks;
 
 use super::record::{RecordError, decode_entry, encode_entry};
-use super::{Condition, LogStore, OpenError};
+use super::{LogStatus, LogStore, OpenError};
 use crate::types::{Peer, Proposal, ServerId, Types};
 
 /// A temporary directory, removed on drop.
-pub(super) struct Directory(pub(super) PathBuf);
+pub(super) struct TempDir(pub(super) PathBuf);
 
-impl Directory {
+impl TempDir {
     pub(super) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -41,22 +41,22 @@ impl Directory {
     }
 }
 
-impl Drop for Directory {
+impl Drop for TempDir {
     fn drop(&mut self) {
         drop(std::fs::remove_dir_all(&self.0));
     }
 }
 
-fn position(term: u64, index: u64) -> LogIdOf<Types> {
+fn make_log_id(term: u64, index: u64) -> LogIdOf<Types> {
     let node_id = ServerId(7);
     LogIdOf::<Types>::new(LeaderId { term, node_id }, index)
 }
 
-fn command(term: u64, index: u64, octets: usize) -> EntryOf<Types> {
-    let octets = index.to_be_bytes().into_iter().cycle().take(octets);
+fn command(term: u64, index: u64, bytes: usize) -> EntryOf<Types> {
+    let bytes = index.to_be_bytes().into_iter().cycle().take(bytes);
     EntryOf::<Types> {
-        log_id: position(term, index),
-        payload: EntryPayload::Normal(Proposal(octets.collect::<Vec<_>>().into())),
+        log_id: make_log_id(term, index),
+        payload: EntryPayload::Normal(Proposal(bytes.collect::<Vec<_>>().into())),
     }
 }
 
@@ -64,7 +64,7 @@ fn commands(range: std::ops::Range<u64>) -> Vec<EntryOf<Types>> {
     range.map(|index| command(1, index, 100)).collect()
 }
 
-fn servers(index: u64) -> EntryOf<Types> {
+fn membership(index: u64) -> EntryOf<Types> {
     let peer = |name: &str, address: &str| Peer {
         name: name.to_owned(),
         address: address.parse().unwrap(),
@@ -79,108 +79,111 @@ fn servers(index: u64) -> EntryOf<Types> {
         BTreeSet::from([ServerId(1), ServerId(2)]),
     ];
     EntryOf::<Types> {
-        log_id: position(2, index),
+        log_id: make_log_id(2, index),
         payload: EntryPayload::Membership(Membership::new(sets, peers).unwrap()),
     }
 }
 
 async fn append(log: &mut LogStore, entries: Vec<EntryOf<Types>>) -> io::Result<()> {
-    let (caller, told) = Types::oneshot();
-    log.append(entries, IOFlushed::signal(caller)).await?;
-    told.await.unwrap()
+    let (sender, flushed) = Types::oneshot();
+    log.append(entries, IOFlushed::signal(sender)).await?;
+    flushed.await.unwrap()
 }
 
 /// Drops the log and waits until its file is closed.
 async fn close(log: LogStore) {
-    let mut condition = log.condition();
+    let mut status = log.subscribe_status();
     drop(log);
-    let closed = condition.wait_for(|now| *now != Condition::Open);
-    assert_eq!(*closed.await.unwrap(), Condition::Closed);
+    let closed = status.wait_for(|now| *now != LogStatus::Open);
+    assert_eq!(*closed.await.unwrap(), LogStatus::Closed);
 }
 
-fn open(directory: &Directory, tasks: &Tasks) -> LogStore {
+fn open(directory: &TempDir, tasks: &Tasks) -> LogStore {
     LogStore::open(Some(&directory.0), tasks).unwrap()
 }
 
-async fn all(log: &mut LogStore) -> Vec<EntryOf<Types>> {
+async fn read_all(log: &mut LogStore) -> Vec<EntryOf<Types>> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
 #[test]
-fn an_entry_reads_as_it_was_written() {
+fn entries_round_trip_and_corruption_is_detected() {
     let blank = EntryOf::<Types> {
-        log_id: position(u64::MAX, 0),
+        log_id: make_log_id(u64::MAX, 0),
         payload: EntryPayload::Blank,
     };
     for entry in [
         blank,
         command(3, u64::MAX, 0),
         command(3, 9, 5_000),
-        servers(4),
+        membership(4),
     ] {
-        let octets = encode_entry(&entry).unwrap();
+        let bytes = encode_entry(&entry).unwrap();
         let index = entry.log_id.index;
-        assert_eq!(decode_entry(index, &octets).unwrap(), entry);
-        for at in 0..octets.len() * 8 {
-            let mut damaged = octets.clone();
+        assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
+        for at in 0..bytes.len() * 8 {
+            let mut damaged = bytes.clone();
             damaged[at / 8] ^= 1 << (at % 8);
             let error = decode_entry(index, &damaged).unwrap_err();
             assert!(matches!(error, RecordError::Checksum { .. }), "{error}");
         }
-        for length in 0..octets.len() {
-            assert!(decode_entry(index, &octets[..length]).is_err());
+        for length in 0..bytes.len() {
+            assert!(decode_entry(index, &bytes[..length]).is_err());
         }
-        let elsewhere = decode_entry(index ^ 1, &octets);
+        let elsewhere = decode_entry(index ^ 1, &bytes);
         assert!(elsewhere.is_err(), "an entry under the wrong index");
     }
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+async fn everything_survives_a_restart() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
     assert!(!log.is_initialized());
     let vote = VoteOf::<Types>::new_committed(2, ServerId(7));
     log.save_vote(&vote).await.unwrap();
-    log.set_cluster(99).await.unwrap();
+    log.set_cluster_id(99).await.unwrap();
     log.set_owner(ServerId(7)).await.unwrap();
     log.set_snapshot_record(Bytes::from_static(b"snapshot"))
         .await
         .unwrap();
     let mut entries = commands(0..20);
-    entries.push(servers(20));
+    entries.push(membership(20));
     append(&mut log, entries.clone()).await.unwrap();
-    log.save_committed(Some(position(1, 15))).await.unwrap();
-    log.purge(position(1, 4)).await.unwrap();
+    log.save_committed(Some(make_log_id(1, 15))).await.unwrap();
+    log.purge(make_log_id(1, 4)).await.unwrap();
     close(log).await;
 
     let mut log = open(&directory, &tasks);
     assert!(log.is_initialized());
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
-    assert_eq!(log.cluster(), Some(99));
+    assert_eq!(log.cluster_id(), Some(99));
     assert_eq!(log.owner(), Some(ServerId(7)));
     assert_eq!(log.snapshot_record().unwrap(), "snapshot");
-    assert_eq!(log.read_committed().await.unwrap(), Some(position(1, 15)));
+    assert_eq!(
+        log.read_committed().await.unwrap(),
+        Some(make_log_id(1, 15))
+    );
     let state = log.get_log_state().await.unwrap();
-    assert_eq!(state.last_purged_log_id, Some(position(1, 4)));
-    assert_eq!(state.last_log_id, Some(position(2, 20)));
-    assert_eq!(all(&mut log).await, entries[5..]);
+    assert_eq!(state.last_purged_log_id, Some(make_log_id(1, 4)));
+    assert_eq!(state.last_log_id, Some(make_log_id(2, 20)));
+    assert_eq!(read_all(&mut log).await, entries[5..]);
 }
 
 #[tokio::test]
-async fn entries_that_left_memory_are_read_from_disk() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+async fn evicted_entries_are_read_from_disk() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = LogStore::open_with(Some(&directory.0), 10_000, &tasks).unwrap();
     for start in (0..1_000).step_by(100) {
         append(&mut log, commands(start..start + 100))
             .await
             .unwrap();
     }
-    assert_eq!(all(&mut log).await, commands(0..1_000));
+    assert_eq!(read_all(&mut log).await, commands(0..1_000));
     let read = log.try_get_log_entries(3..=990).await.unwrap();
     assert_eq!(read, commands(3..991));
     // After truncation, reads return the replacement entries.
-    log.truncate_after(Some(position(1, 499))).await.unwrap();
+    log.truncate_after(Some(make_log_id(1, 499))).await.unwrap();
     let replaced = vec![command(2, 500, 10), command(2, 501, 10)];
     append(&mut log, replaced.clone()).await.unwrap();
     let read = log.try_get_log_entries(498..2_000).await.unwrap();
@@ -188,9 +191,9 @@ async fn entries_that_left_memory_are_read_from_disk() {
 }
 
 #[tokio::test]
-async fn a_message_to_another_server_stays_small() {
+async fn limited_read_is_bounded_in_size() {
     for on_disk in [false, true] {
-        let (directory, tasks) = (Directory::new(), Tasks::new());
+        let (directory, tasks) = (TempDir::new(), Tasks::new());
         let path = on_disk.then_some(directory.0.as_path());
         let mut log = LogStore::open_with(path, 1, &tasks).unwrap();
         let entries: Vec<_> = (0..10).map(|index| command(1, index, 400_000)).collect();
@@ -207,7 +210,7 @@ async fn a_message_to_another_server_stays_small() {
 }
 
 #[tokio::test]
-async fn an_entry_that_does_not_follow_changes_nothing() {
+async fn non_contiguous_append_changes_nothing() {
     let tasks = Tasks::new();
     let mut log = LogStore::open(None, &tasks).unwrap();
     append(&mut log, commands(0..3)).await.unwrap();
@@ -218,27 +221,27 @@ async fn an_entry_that_does_not_follow_changes_nothing() {
     ] {
         let error = append(&mut log, entries).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}");
-        assert_eq!(all(&mut log).await, commands(0..3));
+        assert_eq!(read_all(&mut log).await, commands(0..3));
     }
 }
 
 #[tokio::test]
-async fn a_committed_position_reaches_the_disk_by_itself() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+async fn commit_index_is_persisted_without_other_writes() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
     append(&mut log, commands(0..3)).await.unwrap();
-    log.save_committed(Some(position(1, 1))).await.unwrap();
+    log.save_committed(Some(make_log_id(1, 1))).await.unwrap();
     close(log).await;
     let mut log = open(&directory, &tasks);
-    assert_eq!(log.read_committed().await.unwrap(), Some(position(1, 1)));
+    assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 1)));
     // A commit index beyond the end of the log is clamped to it.
-    log.save_committed(Some(position(1, 9))).await.unwrap();
-    assert_eq!(log.read_committed().await.unwrap(), Some(position(1, 2)));
+    log.save_committed(Some(make_log_id(1, 9))).await.unwrap();
+    assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 2)));
 }
 
 #[tokio::test]
-async fn only_its_owner_can_read_it_and_only_one_has_it() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+async fn log_is_private_and_exclusively_locked() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     let log = open(&directory, &tasks);
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!(
@@ -254,27 +257,30 @@ async fn only_its_owner_can_read_it_and_only_one_has_it() {
 }
 
 #[tokio::test]
-async fn a_stop_of_the_agent_ends_it_and_loses_nothing() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+async fn agent_shutdown_closes_the_log_without_loss() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
-    let (caller, told) = Types::oneshot();
-    log.append(commands(0..500), IOFlushed::signal(caller))
+    let (sender, flushed) = Types::oneshot();
+    log.append(commands(0..500), IOFlushed::signal(sender))
         .await
         .unwrap();
     assert!(tasks.stop(Duration::from_secs(10)).await);
-    told.await.unwrap().unwrap();
+    flushed.await.unwrap().unwrap();
     let error = append(&mut log, commands(500..501)).await.unwrap_err();
     assert!(
         error.to_string().contains("the agent is shutting down"),
         "{error}"
     );
     let tasks = Tasks::new();
-    assert_eq!(all(&mut open(&directory, &tasks)).await, commands(0..500));
+    assert_eq!(
+        read_all(&mut open(&directory, &tasks)).await,
+        commands(0..500)
+    );
 }
 
 #[tokio::test]
 async fn the_file_stays_bounded_while_old_entries_are_purged() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
     let mut largest = 0;
     for round in 0..60 {
@@ -282,34 +288,34 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
             .await
             .unwrap();
         if let Some(kept_from) = (round * 500).checked_sub(1_000) {
-            log.purge(position(1, kept_from)).await.unwrap();
+            log.purge(make_log_id(1, kept_from)).await.unwrap();
         }
         if round == 10 {
             largest = directory.file().metadata().unwrap().len();
         }
     }
     close(log).await;
-    let octets = directory.file().metadata().unwrap().len();
-    assert!(octets <= 2 * largest, "{octets} octets, {largest} before");
+    let bytes = directory.file().metadata().unwrap().len();
+    assert!(bytes <= 2 * largest, "{bytes} octets, {largest} before");
 }
 
 #[tokio::test]
-async fn what_is_committed_ends_with_the_log() {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
+async fn commit_index_is_limited_to_the_log() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
     for (beyond, known) in [
-        (position(2, 900), Some(position(2, 1))),
+        (make_log_id(2, 900), Some(make_log_id(2, 1))),
         // Another leader's commit index: it may not have kept these entries.
-        (position(1, 900), None),
-        (position(9, 900), None),
-        (position(9, 1), None),
+        (make_log_id(1, 900), None),
+        (make_log_id(9, 900), None),
+        (make_log_id(9, 1), None),
     ] {
         let mut log = open(&directory, &tasks);
         log.truncate_after(None).await.unwrap();
-        append(&mut log, vec![servers(0), servers(1)])
+        append(&mut log, vec![membership(0), membership(1)])
             .await
             .unwrap();
         let last = log.get_log_state().await.unwrap().last_log_id;
-        assert_eq!(last, Some(position(2, 1)));
+        assert_eq!(last, Some(make_log_id(2, 1)));
         log.save_committed(Some(beyond)).await.unwrap();
         close(log).await;
         let mut log = open(&directory, &tasks);
@@ -321,16 +327,17 @@ async fn what_is_committed_ends_with_the_log() {
 impl LogStore {
     fn open_with(
         directory: Option<&std::path::Path>,
-        recent_max: usize,
+        max_recent_bytes: usize,
         tasks: &Tasks,
     ) -> Result<Self, OpenError> {
-        let claim = directory.map(super::Claim::take).transpose()?;
-        Self::open_in(claim, recent_max, tasks)
+        let dir_lock = directory.map(super::DirLock::acquire).transpose()?;
+        Self::open_with_cache_size(dir_lock, max_recent_bytes, tasks)
     }
 
     /// Returns the stored snapshot record.
     fn snapshot_record(&self) -> Option<Bytes> {
-        self.shared().look(|log| log.facts.snapshot.clone())
+        self.shared()
+            .with_window(|log| log.metadata.snapshot.clone())
     }
 
     /// Persists `record` as the snapshot record, returning once it is durable.
@@ -338,6 +345,8 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     async fn set_snapshot_record(&self, record: Bytes) -> std::io::Result<()> {
-        self.shared().set(super::Fact::Snapshot(record)).await
+        self.shared()
+            .set_metadata(super::MetadataUpdate::Snapshot(record))
+            .await
     }
 }

@@ -6,11 +6,13 @@ use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use proptest::prelude::*;
 
-use super::{Directory, LogStore, ServerId, Tasks, Types, all, append, close, command, position};
+use super::{
+    LogStore, ServerId, Tasks, TempDir, Types, append, close, command, make_log_id, read_all,
+};
 
 #[derive(Clone, Debug)]
 enum Step {
-    Append { count: u64, octets: usize },
+    Append { count: u64, bytes: usize },
     Truncate { kept: u64 },
     Purge { count: u64 },
     Vote(u64),
@@ -22,7 +24,7 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (1..40_u64, 0..300_usize)
-            .prop_map(|(count, octets)| Step::Append { count, octets }),
+            .prop_map(|(count, bytes)| Step::Append { count, bytes }),
         2 => (0..60_u64).prop_map(|kept| Step::Truncate { kept }),
         2 => (0..60_u64).prop_map(|count| Step::Purge { count }),
         1 => (1..9_u64).prop_map(Step::Vote),
@@ -57,9 +59,9 @@ impl Model {
 
     async fn step(&mut self, log: &mut LogStore, step: Step) {
         match step {
-            Step::Append { count, octets } => {
+            Step::Append { count, bytes } => {
                 let range = self.next()..self.next() + count;
-                let entries = range.map(|index| command(self.term, index, octets));
+                let entries = range.map(|index| command(self.term, index, bytes));
                 let entries: Vec<_> = entries.collect();
                 let added = entries
                     .iter()
@@ -77,7 +79,7 @@ impl Model {
             }
             Step::Purge { count } => {
                 // Also purge past the end, as after installing another server's snapshot.
-                let upto = position(self.term, self.first() + count);
+                let upto = make_log_id(self.term, self.first() + count);
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(upto);
                 log.purge(upto).await.unwrap();
@@ -103,7 +105,7 @@ impl Model {
     }
 
     async fn check(&self, log: &mut LogStore) {
-        assert!(all(log).await.iter().eq(self.entries.values()));
+        assert!(read_all(log).await.iter().eq(self.entries.values()));
         let state = log.get_log_state().await.unwrap();
         assert_eq!(state.last_purged_log_id, self.purged);
         assert_eq!(state.last_log_id, self.last());
@@ -111,8 +113,10 @@ impl Model {
         // The commit index is limited to the log. Beyond its end, it counts only if the same leader
         // wrote both.
         let committed = match (self.committed, self.last()) {
-            (Some(told), Some(last)) if told.index <= last.index && told <= last => Some(told),
-            (Some(told), Some(last)) if told.leader_id == last.leader_id => Some(last),
+            (Some(stored), Some(last)) if stored.index <= last.index && stored <= last => {
+                Some(stored)
+            }
+            (Some(stored), Some(last)) if stored.leader_id == last.leader_id => Some(last),
             (Some(_), Some(_)) => self.purged,
             _ => None,
         };
@@ -120,9 +124,9 @@ impl Model {
     }
 }
 
-async fn run(steps: Vec<Step>, recent_max: usize) {
-    let (directory, tasks) = (Directory::new(), Tasks::new());
-    let reopen = || LogStore::open_with(Some(&directory.0), recent_max, &tasks).unwrap();
+async fn run(steps: Vec<Step>, max_recent_bytes: usize) {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let reopen = || LogStore::open_with(Some(&directory.0), max_recent_bytes, &tasks).unwrap();
     let (mut log, mut model) = (reopen(), Model::default());
     for step in steps {
         if matches!(step, Step::Reopen) {
@@ -137,11 +141,11 @@ async fn run(steps: Vec<Step>, recent_max: usize) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn any_changes_and_restarts_leave_what_they_should(
+    fn log_matches_the_model_across_restarts(
         steps in proptest::collection::vec(step(), 1..30),
-        recent_max in prop_oneof![Just(0), Just(5_000), Just(usize::MAX)],
+        max_recent_bytes in prop_oneof![Just(0), Just(5_000), Just(usize::MAX)],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.unwrap().block_on(run(steps, recent_max));
+        runtime.unwrap().block_on(run(steps, max_recent_bytes));
     }
 }

@@ -6,9 +6,12 @@ use super::*;
 use crate::network::message;
 
 /// Opens a connection and sends only its protocol byte.
-pub(super) async fn stranger(world: &World) -> TcpStream {
-    let mut connection = TcpStream::connect(world.address).await.unwrap();
-    connection.write_u8(herald_rpc::octet::RAFT).await.unwrap();
+pub(super) async fn raw_connection(fixture: &Fixture) -> TcpStream {
+    let mut connection = TcpStream::connect(fixture.address).await.unwrap();
+    connection
+        .write_u8(herald_rpc::protocol::RAFT)
+        .await
+        .unwrap();
     connection
 }
 
@@ -22,29 +25,29 @@ pub(super) fn hello(purpose: Purpose) -> Hello {
 }
 
 /// Sends a handshake and returns the follower's response.
-pub(super) async fn answer(connection: &mut TcpStream, octets: &[u8]) -> Welcome {
-    connection.write_all(octets).await.unwrap();
+pub(super) async fn send_handshake(connection: &mut TcpStream, bytes: &[u8]) -> Welcome {
+    connection.write_all(bytes).await.unwrap();
     let mut prefix = [0; 4];
     connection.read_exact(&mut prefix).await.unwrap();
     let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
     connection.read_exact(&mut frame).await.unwrap();
-    match message::read_first(&frame).unwrap() {
-        First::Known(welcome) => welcome,
-        First::Other(version) => panic!("version {version}"),
+    match message::decode_handshake(&frame).unwrap() {
+        Handshake::Supported(welcome) => welcome,
+        Handshake::OtherVersion(version) => panic!("version {version}"),
     }
 }
 
 /// Waits until the peer closes the connection.
-pub(super) async fn hung_up(connection: &mut TcpStream) {
+pub(super) async fn wait_for_close(connection: &mut TcpStream) {
     let mut rest = Vec::new();
     // A clean close and a reset both count.
     drop(connection.read_to_end(&mut rest).await);
 }
 
 #[tokio::test]
-async fn a_server_of_another_cluster_is_refused() {
-    let mut world = World::new(Some(CLUSTER + 1), Some(CLUSTER)).await;
-    let mut client = world.client().await;
+async fn server_of_another_cluster_is_rejected() {
+    let mut fixture = Fixture::new(Some(CLUSTER + 1), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
     let voted = client
         .vote(VoteRequest::new(candidate(1), None), option())
         .await;
@@ -55,95 +58,95 @@ async fn a_server_of_another_cluster_is_refused() {
         !text.contains(&ours),
         "the rejection reveals the cluster id: {text}"
     );
-    world.refused(Refusal::Cluster).await;
-    assert_eq!(world.node.cluster(), Some(CLUSTER));
+    fixture.wait_for_rejection(RejectReason::Cluster).await;
+    assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
 
 #[tokio::test]
-async fn an_address_that_belongs_to_another_server_is_noticed() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let peer = world.peer();
-    let mut client = world.network.new_client(ServerId(3), &peer).await;
+async fn wrong_server_at_an_address_is_detected() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let peer = fixture.peer();
+    let mut client = fixture.network.new_client(ServerId(3), &peer).await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert!(appended.unwrap_err().to_string().contains("this is server"));
-    world.refused(Refusal::Target).await;
-    assert!(world.node.appended.lock().unwrap().is_empty());
+    fixture.wait_for_rejection(RejectReason::Target).await;
+    assert!(fixture.node.appended.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn another_version_is_refused_in_words() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
-    let octets = message::put_first(VERSION + 1, &hello(Purpose::Log)).unwrap();
-    let Welcome::Refused(text) = answer(&mut connection, &octets).await else {
+async fn other_version_is_rejected_with_a_reason() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
+    let bytes = message::encode_handshake(VERSION + 1, &hello(Purpose::Log)).unwrap();
+    let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await else {
         panic!("the connection was accepted");
     };
     assert!(text.contains("version 2"), "{text}");
-    hung_up(&mut connection).await;
-    world.refused(Refusal::Version).await;
+    wait_for_close(&mut connection).await;
+    fixture.wait_for_rejection(RejectReason::Version).await;
 }
 
 #[tokio::test]
-async fn a_huge_length_is_refused_at_once() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
+async fn huge_length_is_rejected_immediately() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
     connection.write_all(&[0xff; 4]).await.unwrap();
-    hung_up(&mut connection).await;
-    world.refused(Refusal::Garbage).await;
+    wait_for_close(&mut connection).await;
+    fixture.wait_for_rejection(RejectReason::Garbage).await;
 }
 
 #[tokio::test]
-async fn garbage_is_refused_at_once() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
-    let octets = [0, 0, 0, 6, 0, 1, 9, 9, 9, 9];
-    connection.write_all(&octets).await.unwrap();
-    hung_up(&mut connection).await;
-    world.refused(Refusal::Garbage).await;
+async fn garbage_is_rejected_immediately() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
+    let bytes = [0, 0, 0, 6, 0, 1, 9, 9, 9, 9];
+    connection.write_all(&bytes).await.unwrap();
+    wait_for_close(&mut connection).await;
+    fixture.wait_for_rejection(RejectReason::Garbage).await;
 }
 
 #[tokio::test]
-async fn silence_is_ended() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut nothing = stranger(&world).await;
-    let mut half = stranger(&world).await;
+async fn silent_peer_is_disconnected() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut nothing = raw_connection(&fixture).await;
+    let mut half = raw_connection(&fixture).await;
     half.write_all(&[0, 0, 0, 9, 0]).await.unwrap();
-    hung_up(&mut nothing).await;
-    hung_up(&mut half).await;
-    world.refused(Refusal::Silent).await;
+    wait_for_close(&mut nothing).await;
+    wait_for_close(&mut half).await;
+    fixture.wait_for_rejection(RejectReason::Silent).await;
 }
 
 #[tokio::test]
-async fn a_welcome_server_that_sends_half_a_message_is_left() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
-    let octets = message::put_first(VERSION, &hello(Purpose::Log)).unwrap();
-    let welcome = answer(&mut connection, &octets).await;
+async fn partial_message_after_the_handshake_times_out() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
+    let bytes = message::encode_handshake(VERSION, &hello(Purpose::Log)).unwrap();
+    let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { id: FOLLOWER, .. }));
     connection
         .write_all(&[0, 0x70, 0, 0, 1, 2, 3])
         .await
         .unwrap();
-    hung_up(&mut connection).await;
+    wait_for_close(&mut connection).await;
 }
 
 #[tokio::test]
-async fn a_peer_that_vanishes_amid_a_snapshot_leaves_nothing_behind() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
-    let mut octets = message::put_first(VERSION, &hello(Purpose::Snapshot)).unwrap();
-    let part = message::Request::SnapshotPart(message::Octets(Bytes::from(vec![1; 1_000])));
+async fn disconnect_during_a_snapshot_leaves_nothing_behind() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
+    let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Snapshot)).unwrap();
+    let part = message::Request::SnapshotChunk(message::ByteString(Bytes::from(vec![1; 1_000])));
     for (number, body) in [(1, message::Request::SnapshotBegin), (2, part)] {
-        message::put(&mut octets, &message::Envelope { number, body }).unwrap();
+        message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
     }
-    let welcome = answer(&mut connection, &octets).await;
+    let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { .. }));
     drop(connection);
     // The next snapshot arrives intact.
-    let mut client = world.client().await;
+    let mut client = fixture.client().await;
     let snapshot = Snapshot {
         meta: meta(),
-        snapshot: Image::Memory(Bytes::from_static(b"whole")),
+        snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")),
     };
     let never = std::future::pending();
     client
@@ -151,95 +154,95 @@ async fn a_peer_that_vanishes_amid_a_snapshot_leaves_nothing_behind() {
         .await
         .unwrap();
     assert_eq!(
-        world.node.installed.lock().unwrap().take().unwrap(),
+        fixture.node.installed.lock().unwrap().take().unwrap(),
         b"whole"
     );
 }
 
 #[tokio::test]
-async fn a_connection_asks_only_for_what_it_is_for() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
-    let mut octets = message::put_first(VERSION, &hello(Purpose::Asks)).unwrap();
+async fn request_must_match_the_connection_purpose() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
+    let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Asks)).unwrap();
     let (number, body) = (1, message::Request::Append(entries(1..=1, 1)));
-    message::put(&mut octets, &message::Envelope { number, body }).unwrap();
-    answer(&mut connection, &octets).await;
-    hung_up(&mut connection).await;
-    assert_eq!(world.counts.violations.get(), 1);
-    assert!(world.node.appended.lock().unwrap().is_empty());
+    message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+    send_handshake(&mut connection, &bytes).await;
+    wait_for_close(&mut connection).await;
+    assert_eq!(fixture.metrics.violations.get(), 1);
+    assert!(fixture.node.appended.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn entries_out_of_order_are_not_handed_on() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
-    let mut octets = message::put_first(VERSION, &hello(Purpose::Log)).unwrap();
+async fn non_contiguous_entries_are_rejected() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
+    let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Log)).unwrap();
     let mut request = entries(5..=7, 1);
     request.entries.remove(1);
     let (number, body) = (1, message::Request::Append(request));
-    message::put(&mut octets, &message::Envelope { number, body }).unwrap();
-    answer(&mut connection, &octets).await;
-    hung_up(&mut connection).await;
-    assert_eq!(world.counts.violations.get(), 1);
-    assert!(world.node.appended.lock().unwrap().is_empty());
+    message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+    send_handshake(&mut connection, &bytes).await;
+    wait_for_close(&mut connection).await;
+    assert_eq!(fixture.metrics.violations.get(), 1);
+    assert!(fixture.node.appended.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn whoever_says_hello_alone_decides_nothing() {
-    let world = World::new(Some(CLUSTER), None).await;
-    let mut connection = stranger(&world).await;
+async fn handshake_alone_does_not_join_a_cluster() {
+    let fixture = Fixture::new(Some(CLUSTER), None).await;
+    let mut connection = raw_connection(&fixture).await;
     let first = Hello {
         cluster: Some(CLUSTER + 1),
         ..hello(Purpose::Log)
     };
-    let octets = message::put_first(VERSION, &first).unwrap();
-    let welcome = answer(&mut connection, &octets).await;
+    let bytes = message::encode_handshake(VERSION, &first).unwrap();
+    let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { cluster: None, .. }));
-    assert_eq!(world.node.cluster(), None);
+    assert_eq!(fixture.node.cluster_id(), None);
     // A leader sends it part of its log.
-    let mut world = world;
-    let mut client = world.client().await;
-    let beat = client.append_entries(sign_of_life(), option()).await;
+    let mut fixture = fixture;
+    let mut client = fixture.client().await;
+    let beat = client.append_entries(heartbeat(), option()).await;
     assert_eq!(beat.unwrap(), AppendEntriesResponse::Success);
-    assert_eq!(world.node.cluster(), None, "there is no log yet");
+    assert_eq!(fixture.node.cluster_id(), None, "there is no log yet");
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
-    assert_eq!(world.node.cluster(), Some(CLUSTER));
+    assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
     // The earlier connection now belongs to the wrong cluster.
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let (number, body) = (1, message::Request::Append(entries(2..=2, 1)));
-    message::put(&mut octets, &message::Envelope { number, body }).unwrap();
-    connection.write_all(&octets).await.unwrap();
-    hung_up(&mut connection).await;
-    assert_eq!(*world.node.appended.lock().unwrap(), [1]);
+    message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+    connection.write_all(&bytes).await.unwrap();
+    wait_for_close(&mut connection).await;
+    assert_eq!(*fixture.node.appended.lock().unwrap(), [1]);
 }
 
 #[tokio::test]
-async fn a_snapshot_makes_a_member() {
-    let mut world = World::new(Some(CLUSTER), None).await;
-    let mut client = world.client().await;
+async fn installing_a_snapshot_joins_the_cluster() {
+    let mut fixture = Fixture::new(Some(CLUSTER), None).await;
+    let mut client = fixture.client().await;
     let snapshot = Snapshot {
         meta: meta(),
-        snapshot: Image::Memory(Bytes::from_static(b"whole")),
+        snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")),
     };
     let never = std::future::pending();
     let sent = client
         .full_snapshot(vote(1), snapshot, never, option())
         .await;
     assert_eq!(sent.unwrap().vote, vote(1));
-    assert_eq!(world.node.cluster(), Some(CLUSTER));
+    assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
 
 #[tokio::test]
-async fn who_only_asks_whether_there_is_a_cluster_does_not_hear_which() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
+async fn inquiry_does_not_reveal_the_cluster_id() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
     let first = Hello {
         cluster: None,
         ..hello(Purpose::Inquiry)
     };
-    let octets = message::put_first(VERSION, &first).unwrap();
-    let welcome = answer(&mut connection, &octets).await;
+    let bytes = message::encode_handshake(VERSION, &first).unwrap();
+    let welcome = send_handshake(&mut connection, &bytes).await;
     let expected = Welcome::Accepted {
         id: FOLLOWER,
         cluster: None,
@@ -249,30 +252,30 @@ async fn who_only_asks_whether_there_is_a_cluster_does_not_hear_which() {
 }
 
 #[tokio::test]
-async fn nobody_else_is_this_server() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = stranger(&world).await;
+async fn caller_with_this_servers_id_is_rejected() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = raw_connection(&fixture).await;
     let first = Hello {
         from: FOLLOWER,
         ..hello(Purpose::Log)
     };
-    let octets = message::put_first(VERSION, &first).unwrap();
-    let welcome = answer(&mut connection, &octets).await;
-    assert!(matches!(welcome, Welcome::Refused(_)), "{welcome:?}");
-    world.refused(Refusal::Target).await;
+    let bytes = message::encode_handshake(VERSION, &first).unwrap();
+    let welcome = send_handshake(&mut connection, &bytes).await;
+    assert!(matches!(welcome, Welcome::Rejected(_)), "{welcome:?}");
+    fixture.wait_for_rejection(RejectReason::Target).await;
 }
 
 /// Opens connections with made-up ids until one is rejected.
-async fn crowd(world: &World) -> Vec<TcpStream> {
+async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
     let mut crowd = Vec::new();
     for id in 100..400 {
-        let mut connection = stranger(world).await;
+        let mut connection = raw_connection(fixture).await;
         let first = Hello {
             from: ServerId(id),
             ..hello(Purpose::Asks)
         };
-        let octets = message::put_first(VERSION, &first).unwrap();
-        if let Welcome::Refused(text) = answer(&mut connection, &octets).await {
+        let bytes = message::encode_handshake(VERSION, &first).unwrap();
+        if let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await {
             assert!(text.contains("too many"), "{text}");
             return crowd;
         }
@@ -282,34 +285,37 @@ async fn crowd(world: &World) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
-async fn invented_ids_give_no_further_places_and_take_none_of_servers() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let crowd = crowd(&world).await;
+async fn made_up_ids_cannot_use_members_connection_limits() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let crowd = fill_connection_limit(&fixture).await;
     assert!(crowd.len() <= 32, "{}", crowd.len());
-    world.refused(Refusal::Crowded).await;
-    *world.node.is_member.lock().unwrap() = true;
-    let mut client = world.client().await;
+    fixture.wait_for_rejection(RejectReason::Crowded).await;
+    *fixture.node.is_member.lock().unwrap() = true;
+    let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
     drop(crowd);
 }
 
 /// Connects through an in-memory pipe, so that the test can pause time.
-pub(super) async fn piped(world: &World, purpose: Purpose) -> tokio::io::DuplexStream {
+pub(super) async fn connect_in_memory(
+    fixture: &Fixture,
+    purpose: Purpose,
+) -> tokio::io::DuplexStream {
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
     let metrics = Metrics::new();
     let handler = handler(
         FOLLOWER,
-        Arc::clone(&world.node) as _,
+        Arc::clone(&fixture.node) as _,
         &metrics,
-        &world.tasks,
+        &fixture.tasks,
     );
-    world.tasks.spawn(async move {
+    fixture.tasks.spawn(async move {
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
         handler.serve(Box::new(theirs), peer).await;
     });
-    let octets = message::put_first(VERSION, &hello(purpose)).unwrap();
-    ours.write_all(&octets).await.unwrap();
+    let bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
+    ours.write_all(&bytes).await.unwrap();
     let mut prefix = [0; 4];
     ours.read_exact(&mut prefix).await.unwrap();
     let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
@@ -318,8 +324,8 @@ pub(super) async fn piped(world: &World, purpose: Purpose) -> tokio::io::DuplexS
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hello_and_then_silence_is_ended() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
+async fn silence_after_the_handshake_times_out() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     for purpose in [
         Purpose::Log,
         Purpose::Heartbeats,
@@ -327,14 +333,14 @@ async fn a_hello_and_then_silence_is_ended() {
         Purpose::Asks,
     ] {
         for pings in [0, 3] {
-            let mut connection = piped(&world, purpose).await;
+            let mut connection = connect_in_memory(&fixture, purpose).await;
             let start = herald_base::clock::now();
-            let mut octets = Vec::new();
+            let mut bytes = Vec::new();
             for number in 1..=pings {
                 let body = message::Request::Ping;
-                message::put(&mut octets, &message::Envelope { number, body }).unwrap();
+                message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
             }
-            connection.write_all(&octets).await.unwrap();
+            connection.write_all(&bytes).await.unwrap();
             let mut rest = Vec::new();
             connection.read_to_end(&mut rest).await.unwrap();
             let took = start.elapsed().as_secs();
@@ -344,15 +350,15 @@ async fn a_hello_and_then_silence_is_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stranger_that_asks_no_more_is_left_and_a_server_is_not() {
+async fn idle_non_member_is_disconnected_but_a_member_is_not() {
     for is_member in [false, true] {
-        let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-        *world.node.is_member.lock().unwrap() = is_member;
-        let mut connection = piped(&world, Purpose::Log).await;
-        let mut octets = Vec::new();
-        let (number, body) = (1, message::Request::Append(sign_of_life()));
-        message::put(&mut octets, &message::Envelope { number, body }).unwrap();
-        connection.write_all(&octets).await.unwrap();
+        let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+        *fixture.node.is_member.lock().unwrap() = is_member;
+        let mut connection = connect_in_memory(&fixture, Purpose::Log).await;
+        let mut bytes = Vec::new();
+        let (number, body) = (1, message::Request::Append(heartbeat()));
+        message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+        connection.write_all(&bytes).await.unwrap();
         let mut rest = Vec::new();
         let ended = connection.read_to_end(&mut rest);
         let ended = tokio::time::timeout(Duration::from_secs(3_600), ended).await;
@@ -364,7 +370,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn arbitrary_octets_end_a_connection_and_no_more(
+    fn arbitrary_input_only_closes_its_connection(
         purpose in prop::sample::select(vec![
             Purpose::Log, Purpose::Heartbeats, Purpose::Snapshot, Purpose::Asks,
         ]),
@@ -374,24 +380,24 @@ proptest! {
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-            let mut connection = stranger(&world).await;
-            let mut octets = Vec::new();
+            let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+            let mut connection = raw_connection(&fixture).await;
+            let mut bytes = Vec::new();
             if is_known {
-                octets = message::put_first(VERSION, &hello(purpose)).unwrap();
+                bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
             }
             for body in bodies {
-                octets.extend(u32::try_from(body.len()).unwrap().to_be_bytes());
-                octets.extend(body);
+                bytes.extend(u32::try_from(body.len()).unwrap().to_be_bytes());
+                bytes.extend(body);
             }
-            octets.extend(rest);
-            drop(connection.write_all(&octets).await);
+            bytes.extend(rest);
+            drop(connection.write_all(&bytes).await);
             drop(connection.shutdown().await);
-            hung_up(&mut connection).await;
+            wait_for_close(&mut connection).await;
             // The server still serves other connections.
-            let ask = world.network.ask();
-            prop_assert!(ask.is_in_cluster(world.address).await.unwrap());
-            prop_assert!(world.tasks.stop(Duration::from_secs(5)).await);
+            let ask = fixture.network.peer_client();
+            prop_assert!(ask.is_in_cluster(fixture.address).await.unwrap());
+            prop_assert!(fixture.tasks.stop(Duration::from_secs(5)).await);
             Ok(())
         })?;
     }

@@ -28,21 +28,21 @@ use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Command, Outcome, stored};
 use herald_types::{Consistency, Index};
 
-use super::counts::Refusal;
-use super::message::{First, Hello, Purpose, VERSION, Welcome};
+use super::message::{Handshake, Hello, Purpose, VERSION, Welcome};
+use super::metrics::RejectReason;
 use super::*;
-use crate::peer::Asks as _;
-use crate::peer::{AskError, Introduction, NodeFailure};
-use crate::snapshots::{Image, PartialSnapshot};
-use crate::types::{Newest, Proposal};
-use crate::{FreshError, ProposeError};
+use crate::peer::PeerClient as _;
+use crate::peer::{NodeFailure, PeerError, ServerInfo};
+use crate::snapshots::{PartialSnapshot, SnapshotImage};
+use crate::types::{LogPosition, Proposal};
+use crate::{FreshnessError, ProposeError};
 
-mod checked;
+mod addresses;
 mod hostile;
-mod places;
-mod secure;
 mod silent;
 mod streams;
+mod tls;
+mod validation;
 
 const LEADER: ServerId = ServerId(1);
 const FOLLOWER: ServerId = ServerId(2);
@@ -57,33 +57,33 @@ fn follower(address: SocketAddr) -> Peer {
 }
 
 /// A node that records what it receives.
-struct Node {
+struct MockNode {
     cluster: Mutex<Option<u128>>,
     /// The first index of each append request, in the order received.
     appended: Mutex<Vec<u64>>,
     /// Requests with entries are answered only while this is `true`.
-    open: watch::Sender<bool>,
-    begun: watch::Sender<usize>,
+    unblocked: watch::Sender<bool>,
+    appends_started: watch::Sender<usize>,
     installed: Mutex<Option<Vec<u8>>>,
-    newest: Mutex<Newest>,
+    position: Mutex<LogPosition>,
     /// The term reported to an outdated leader.
-    higher: Mutex<u64>,
+    higher_term: Mutex<u64>,
     /// Whether every peer counts as having a member's address.
     is_member: Mutex<bool>,
     /// The name and address that the node reports for itself.
     peer: Mutex<Peer>,
 }
 
-impl Node {
+impl MockNode {
     fn new(cluster: Option<u128>) -> Arc<Self> {
         Arc::new(Self {
             cluster: Mutex::new(cluster),
             appended: Mutex::default(),
-            open: watch::Sender::new(true),
-            begun: watch::Sender::new(0),
+            unblocked: watch::Sender::new(true),
+            appends_started: watch::Sender::new(0),
             installed: Mutex::default(),
-            newest: Mutex::default(),
-            higher: Mutex::new(9),
+            position: Mutex::default(),
+            higher_term: Mutex::new(9),
             is_member: Mutex::default(),
             peer: Mutex::new(follower(([127, 0, 0, 1], 1).into())),
         })
@@ -91,20 +91,20 @@ impl Node {
 }
 
 #[async_trait]
-impl Answers for Node {
+impl PeerService for MockNode {
     async fn append(
         &self,
         request: AppendEntriesRequest<Types>,
     ) -> Result<AppendEntriesResponse<Types>, NodeFailure> {
         if let Some(first) = request.entries.first() {
             self.appended.lock().unwrap().push(first.log_id.index);
-            self.begun.send_modify(|count| *count += 1);
-            let mut open = self.open.subscribe();
+            self.appends_started.send_modify(|count| *count += 1);
+            let mut open = self.unblocked.subscribe();
             drop(open.wait_for(|open| *open).await);
         }
         Ok(match request.prev_log_id.map(|id| id.index) {
             Some(666) => AppendEntriesResponse::Conflict,
-            Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher.lock().unwrap())),
+            Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher_term.lock().unwrap())),
             _ => AppendEntriesResponse::Success,
         })
     }
@@ -112,32 +112,32 @@ impl Answers for Node {
     async fn vote(
         &self,
         request: VoteRequest<Types>,
-        before: bool,
+        pre_vote: bool,
     ) -> Result<VoteResponse<Types>, NodeFailure> {
         Ok(VoteResponse::new(
             request.vote,
             request.last_log_id,
-            !before,
+            !pre_vote,
         ))
     }
 
-    fn incoming(&self, _: ServerId) -> Result<PartialSnapshot, NodeFailure> {
+    fn begin_snapshot(&self, _: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         Ok(PartialSnapshot::in_memory())
     }
 
-    async fn install(
+    async fn install_snapshot(
         &self,
         vote: VoteOf<Types>,
         _: SnapshotMetaOf<Types>,
-        image: Image,
+        image: SnapshotImage,
     ) -> Result<SnapshotResponse<Types>, NodeFailure> {
-        let mut octets = Vec::new();
-        image.open().unwrap().read_to_end(&mut octets).unwrap();
-        *self.installed.lock().unwrap() = Some(octets);
+        let mut bytes = Vec::new();
+        image.open().unwrap().read_to_end(&mut bytes).unwrap();
+        *self.installed.lock().unwrap() = Some(bytes);
         Ok(SnapshotResponse::new(vote))
     }
 
-    async fn transfer(
+    async fn transfer_leadership(
         &self,
         request: TransferLeaderRequest<Types>,
     ) -> Result<TransferLeaderResponse<Types>, NodeFailure> {
@@ -150,7 +150,7 @@ impl Answers for Node {
 
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
         let result = |command: Bytes| {
-            if command == busy() {
+            if command == busy_command() {
                 return Err(ProposeError::Busy { limit: 3 });
             }
             let index = Index(command.len() as u64);
@@ -159,35 +159,35 @@ impl Answers for Node {
         commands.into_iter().map(result).collect()
     }
 
-    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError> {
+    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
         match consistency {
-            Consistency::Consistent => Err(FreshError::NotReady),
+            Consistency::Consistent => Err(FreshnessError::NotReady),
             _ => Ok(Index(42)),
         }
     }
 
-    fn cluster(&self) -> Option<u128> {
+    fn cluster_id(&self) -> Option<u128> {
         *self.cluster.lock().unwrap()
     }
 
-    async fn enter(&self, cluster: u128) -> Result<(), NodeFailure> {
+    async fn join_cluster(&self, cluster: u128) -> Result<(), NodeFailure> {
         self.cluster.lock().unwrap().get_or_insert(cluster);
         Ok(())
     }
 
     fn is_initialized(&self) -> bool {
-        self.cluster().is_some() || !self.appended.lock().unwrap().is_empty()
+        self.cluster_id().is_some() || !self.appended.lock().unwrap().is_empty()
     }
 
-    fn introduction(&self) -> Introduction {
-        Introduction {
+    fn server_info(&self) -> ServerInfo {
+        ServerInfo {
             peer: self.peer.lock().unwrap().clone(),
             leaving: false,
         }
     }
 
-    fn newest(&self) -> Newest {
-        *self.newest.lock().unwrap()
+    fn log_position(&self) -> LogPosition {
+        *self.position.lock().unwrap()
     }
 
     fn is_member(&self, _: IpAddr) -> bool {
@@ -196,27 +196,27 @@ impl Answers for Node {
 }
 
 /// A listening follower, and a leader's network that knows its address.
-struct World {
-    node: Arc<Node>,
+struct Fixture {
+    node: Arc<MockNode>,
     address: SocketAddr,
     network: Network,
     tasks: Tasks,
-    counts: Counts,
+    metrics: NetworkMetrics,
 }
 
-impl World {
+impl Fixture {
     async fn new(ours: Option<u128>, theirs: Option<u128>) -> Self {
-        Self::secured(ours, theirs, [None, None]).await
+        Self::with_tls(ours, theirs, [None, None]).await
     }
 
-    async fn secured(ours: Option<u128>, theirs: Option<u128>, tls: [Option<Tls>; 2]) -> Self {
+    async fn with_tls(ours: Option<u128>, theirs: Option<u128>, tls: [Option<Tls>; 2]) -> Self {
         let (tasks, metrics) = (Tasks::new(), Metrics::new());
-        let node = Node::new(theirs);
+        let node = MockNode::new(theirs);
         let [ours_tls, theirs_tls] = tls;
         let handler = handler(FOLLOWER, Arc::clone(&node) as _, &metrics, &tasks);
         let address = match theirs_tls {
             None => listen(handler, &tasks).await,
-            Some(tls) => secure::listen(handler, tls, &tasks),
+            Some(tls) => tls::listen(handler, tls, &tasks),
         };
         let cluster = watch::channel(ours).1;
         let network = Network::new(LEADER, cluster, Arc::new(()), ours_tls, &metrics, &tasks);
@@ -224,7 +224,7 @@ impl World {
             node,
             address,
             network,
-            counts: Counts::of(&metrics),
+            metrics: NetworkMetrics::from_registry(&metrics),
             tasks,
         }
     }
@@ -239,9 +239,9 @@ impl World {
     }
 
     /// Waits until a connection has been rejected for this reason.
-    async fn refused(&self, refusal: Refusal) {
+    async fn wait_for_rejection(&self, reason: RejectReason) {
         let counted = async {
-            while self.counts.refusals(refusal) == 0 {
+            while self.metrics.rejected_count(reason) == 0 {
                 tokio::task::yield_now().await;
             }
         };
@@ -260,7 +260,7 @@ async fn listen(handler: Arc<dyn ConnectionHandler>, tasks: &Tasks) -> SocketAdd
         while let Ok((mut connection, peer)) = socket.accept().await {
             let handler = Arc::clone(&handler);
             each.spawn(async move {
-                if let Ok(herald_rpc::octet::RAFT) = connection.read_u8().await {
+                if let Ok(herald_rpc::protocol::RAFT) = connection.read_u8().await {
                     handler.serve(Box::new(connection), peer).await;
                 }
             });
@@ -293,23 +293,23 @@ fn meta() -> SnapshotMetaOf<Types> {
 
 /// Returns an encoded command that deregisters this many nodes.
 fn command(nodes: usize) -> Bytes {
-    named(&"n".repeat(60), nodes)
+    deregister_command(&"n".repeat(60), nodes)
 }
 
-fn busy() -> Bytes {
-    named("busy", 1)
+fn busy_command() -> Bytes {
+    deregister_command("busy", 1)
 }
 
-fn named(node: &str, times: usize) -> Bytes {
+fn deregister_command(node: &str, times: usize) -> Bytes {
     let node = Deregistration::Node(node.parse().unwrap());
     stored::encode(&Command::new(0, vec![Operation::Deregister(node); times]))
 }
 
 /// Returns a command from a newer release, with a body of the given size.
-fn later(octets: usize) -> Bytes {
+fn newer_release_command(bytes: usize) -> Bytes {
     let mut out = vec![1, 0, 0xff, 0xff];
-    out.extend(u32::try_from(octets).unwrap().to_le_bytes());
-    out.resize(out.len() + octets, 7);
+    out.extend(u32::try_from(bytes).unwrap().to_le_bytes());
+    out.resize(out.len() + bytes, 7);
     let checksum = crc32c::crc32c(&out);
     out.extend(checksum.to_le_bytes());
     out.into()
@@ -320,12 +320,12 @@ fn option() -> RPCOption {
 }
 
 /// Returns an append request for these indexes, each with a command of about the given size.
-fn entries(indexes: std::ops::RangeInclusive<u64>, octets: usize) -> AppendEntriesRequest<Types> {
+fn entries(indexes: std::ops::RangeInclusive<u64>, bytes: usize) -> AppendEntriesRequest<Types> {
     let previous = indexes.start().checked_sub(1);
-    let command = later(octets);
+    let command = newer_release_command(bytes);
     let entry = |index| {
         let mut entry = blank_ent::<Types>(1, LEADER, index);
-        if octets > 0 {
+        if bytes > 0 {
             entry.payload = EntryPayload::Normal(Proposal(command.clone()));
         }
         entry
@@ -338,7 +338,7 @@ fn entries(indexes: std::ops::RangeInclusive<u64>, octets: usize) -> AppendEntri
     }
 }
 
-fn sign_of_life() -> AppendEntriesRequest<Types> {
+fn heartbeat() -> AppendEntriesRequest<Types> {
     AppendEntriesRequest {
         entries: Vec::new(),
         ..entries(1..=1, 0)
@@ -346,9 +346,9 @@ fn sign_of_life() -> AppendEntriesRequest<Types> {
 }
 
 #[tokio::test]
-async fn every_message_finds_its_answer() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
+async fn every_request_gets_its_response() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
     let request = VoteRequest::new(candidate(3), Some(log_id::<Types>(1, LEADER, 8)));
     let granted = client.vote(request.clone(), option()).await.unwrap();
     assert!(granted.vote_granted);
@@ -356,8 +356,8 @@ async fn every_message_finds_its_answer() {
         (granted.vote, granted.last_log_id),
         (candidate(3), request.last_log_id)
     );
-    let before = client.pre_vote(request, option()).await.unwrap();
-    assert!(!before.vote_granted);
+    let pre_vote = client.pre_vote(request, option()).await.unwrap();
+    assert!(!pre_vote.vote_granted);
     let transfer = |to| TransferLeaderRequest::new(vote(3), to, None);
     let done = client.transfer_leader(transfer(FOLLOWER), option()).await;
     assert_eq!(done.unwrap(), Ok(()));
@@ -372,16 +372,16 @@ async fn every_message_finds_its_answer() {
 }
 
 #[tokio::test]
-async fn followers_ask_the_leader() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let ask = world.network.ask();
+async fn followers_forward_writes_and_reads() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let forwarder = fixture.network.peer_client();
     // More than fits in one message.
     let large = command(14_000);
     let length = large.len() as u64;
     assert!(length > 800_000, "{length}");
-    let commands = vec![command(1), busy(), large.clone(), large];
-    let outcomes = ask
-        .propose(FOLLOWER, world.address, commands)
+    let commands = vec![command(1), busy_command(), large.clone(), large];
+    let outcomes = forwarder
+        .propose(FOLLOWER, fixture.address, commands)
         .await
         .unwrap();
     let applied = |index| Ok(Outcome::applied(Index(index)));
@@ -395,31 +395,33 @@ async fn followers_ask_the_leader() {
             applied(length)
         ]
     );
-    let read = |consistency| ask.read_index(FOLLOWER, world.address, consistency);
+    let read = |consistency| forwarder.read_index(FOLLOWER, fixture.address, consistency);
     assert_eq!(read(Consistency::Default).await, Ok(Ok(Index(42))));
     let stale = read(Consistency::Consistent).await;
-    assert_eq!(stale, Ok(Err(FreshError::NotReady)));
-    assert!(ask.is_in_cluster(world.address).await.unwrap());
-    world.tasks.stop(Duration::from_secs(5)).await;
-    let gone = ask.propose(FOLLOWER, world.address, vec![command(1)]).await;
+    assert_eq!(stale, Ok(Err(FreshnessError::NotReady)));
+    assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());
+    fixture.tasks.stop(Duration::from_secs(5)).await;
+    let gone = forwarder
+        .propose(FOLLOWER, fixture.address, vec![command(1)])
+        .await;
     assert!(
-        matches!(gone, Err(AskError::NotSent(_) | AskError::Unknown(_))),
+        matches!(gone, Err(PeerError::NotSent(_) | PeerError::Unknown(_))),
         "{gone:?}"
     );
 }
 
 #[tokio::test]
-async fn entries_are_on_their_way_before_the_first_answer_and_keep_their_order() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
-    world.node.open.send_replace(false);
+async fn appends_are_pipelined_in_order() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
+    fixture.node.unblocked.send_replace(false);
     let input = futures_util::stream::iter((1..=100).map(|index| entries(index..=index, 10)));
     let mut appended = client.stream_append(input, option()).await.unwrap();
-    let mut begun = world.node.begun.subscribe();
+    let mut begun = fixture.node.appends_started.subscribe();
     let all = async {
         // Wait for the maximum number in flight, none of them answered.
         drop(begun.wait_for(|count| *count == 64).await);
-        world.node.open.send_replace(true);
+        fixture.node.unblocked.send_replace(true);
         std::future::pending::<()>().await;
     };
     let read = async {
@@ -434,13 +436,13 @@ async fn entries_are_on_their_way_before_the_first_answer_and_keep_their_order()
         () = all => unreachable!("it does not end"),
     };
     assert_eq!(last, (1..=100).collect::<Vec<_>>());
-    assert_eq!(*world.node.appended.lock().unwrap(), last);
+    assert_eq!(*fixture.node.appended.lock().unwrap(), last);
 }
 
 #[tokio::test]
 async fn a_conflict_ends_the_stream() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
     let requests = [
         entries(665..=665, 0),
         entries(667..=667, 0),
@@ -455,9 +457,9 @@ async fn a_conflict_ends_the_stream() {
 }
 
 #[tokio::test]
-async fn long_requests_go_in_parts() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
+async fn large_appends_are_split() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
     let input = futures_util::stream::iter([entries(1..=40, 500_000)]);
     let results = client.stream_append(input, option()).await.unwrap();
     let last = results.map(|result| result.unwrap().unwrap().unwrap().index);
@@ -466,19 +468,22 @@ async fn long_requests_go_in_parts() {
 }
 
 #[tokio::test]
-async fn entries_that_are_held_up_do_not_hold_up_signs_of_life() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let peer = world.peer();
-    let mut client = world.client().await;
-    let mut heart = world.network.new_heartbeat_client(FOLLOWER, &peer).await;
-    world.node.open.send_replace(false);
+async fn blocked_appends_do_not_block_heartbeats() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let peer = fixture.peer();
+    let mut client = fixture.client().await;
+    let mut heartbeat_client = fixture.network.new_heartbeat_client(FOLLOWER, &peer).await;
+    fixture.node.unblocked.send_replace(false);
     let stuck = client.append_entries(entries(1..=1, 1_000_000), option());
     let beats = async {
-        let mut begun = world.node.begun.subscribe();
+        let mut begun = fixture.node.appends_started.subscribe();
         drop(begun.wait_for(|count| *count == 1).await);
         for _ in 0..20 {
-            let input = futures_util::stream::iter([sign_of_life()]);
-            let mut answers = heart.stream_append(input, option()).await.unwrap();
+            let input = futures_util::stream::iter([heartbeat()]);
+            let mut answers = heartbeat_client
+                .stream_append(input, option())
+                .await
+                .unwrap();
             assert!(answers.next().await.unwrap().unwrap().is_ok());
             assert!(answers.next().await.is_none());
         }
@@ -490,73 +495,73 @@ async fn entries_that_are_held_up_do_not_hold_up_signs_of_life() {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_as_it_was_sent() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
-    let octets: Vec<u8> = (0..50_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
+async fn snapshot_arrives_intact() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
+    let bytes: Vec<u8> = (0..50_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
     let snapshot = Snapshot {
         meta: meta(),
-        snapshot: Image::Memory(octets.clone().into()),
+        snapshot: SnapshotImage::Memory(bytes.clone().into()),
     };
     let never = std::future::pending();
     let sent = client
         .full_snapshot(vote(1), snapshot, never, option())
         .await;
     assert_eq!(sent.unwrap().vote, vote(1));
-    assert!(world.node.installed.lock().unwrap().take() == Some(octets));
+    assert!(fixture.node.installed.lock().unwrap().take() == Some(bytes));
 }
 
 #[tokio::test]
-async fn a_snapshot_is_given_up_when_that_is_asked_for() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
+async fn snapshot_transfer_can_be_cancelled() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
     let snapshot = || Snapshot {
         meta: meta(),
-        snapshot: Image::Memory(vec![1; 5_000_000].into()),
+        snapshot: SnapshotImage::Memory(vec![1; 5_000_000].into()),
     };
     let closed = openraft::errors::ReplicationClosed::new("enough");
     let now = std::future::ready(closed);
-    let given_up = client
+    let cancelled = client
         .full_snapshot(vote(1), snapshot(), now, option())
         .await;
-    assert!(given_up.unwrap_err().to_string().contains("enough"));
-    assert!(world.node.installed.lock().unwrap().is_none());
+    assert!(cancelled.unwrap_err().to_string().contains("enough"));
+    assert!(fixture.node.installed.lock().unwrap().is_none());
     // The next transfer starts from the beginning.
     let never = std::future::pending();
     client
         .full_snapshot(vote(1), snapshot(), never, option())
         .await
         .unwrap();
-    assert!(world.node.installed.lock().unwrap().is_some());
+    assert!(fixture.node.installed.lock().unwrap().is_some());
 }
 
 #[tokio::test]
-async fn whoever_is_made_a_member_enters_the_cluster() {
-    let mut world = World::new(Some(CLUSTER), None).await;
+async fn accepting_entries_joins_the_cluster() {
+    let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     assert!(
-        !world
+        !fixture
             .network
-            .ask()
-            .is_in_cluster(world.address)
+            .peer_client()
+            .is_in_cluster(fixture.address)
             .await
             .unwrap()
     );
-    assert_eq!(world.node.cluster(), None);
-    let mut client = world.client().await;
+    assert_eq!(fixture.node.cluster_id(), None);
+    let mut client = fixture.client().await;
     client
         .append_entries(entries(1..=1, 1), option())
         .await
         .unwrap();
-    assert_eq!(world.node.cluster(), Some(CLUSTER));
+    assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
 
 #[tokio::test]
-async fn a_founder_is_voted_for_and_binds_nobody_by_that() {
-    let mut world = World::new(Some(CLUSTER), None).await;
-    let mut client = world.client().await;
+async fn bootstrap_vote_binds_without_joining() {
+    let mut fixture = Fixture::new(Some(CLUSTER), None).await;
+    let mut client = fixture.client().await;
     let request = VoteRequest::new(candidate(1), None);
     client.vote(request, option()).await.unwrap();
-    assert_eq!(world.node.cluster(), None);
+    assert_eq!(fixture.node.cluster_id(), None);
     // For a while, it is not available to other clusters.
     let other = Network::new(
         LEADER,
@@ -564,72 +569,72 @@ async fn a_founder_is_voted_for_and_binds_nobody_by_that() {
         Arc::new(()),
         None,
         &Metrics::new(),
-        &world.tasks,
+        &fixture.tasks,
     );
-    let mut other = World {
+    let mut other = Fixture {
         network: other,
-        ..world
+        ..fixture
     };
-    let ask = other.network.ask();
-    assert!(ask.is_in_cluster(other.address).await.unwrap());
+    let forwarder = other.network.peer_client();
+    assert!(forwarder.is_in_cluster(other.address).await.unwrap());
     let mut client = other.client().await;
     let request = VoteRequest::new(candidate(2), None);
-    let refused = client.vote(request, option()).await.unwrap_err();
-    assert!(refused.to_string().contains("just voted"), "{refused}");
+    let rejected = client.vote(request, option()).await.unwrap_err();
+    assert!(rejected.to_string().contains("just voted"), "{rejected}");
 }
 
 #[tokio::test]
-async fn nobody_is_heard_before_there_is_a_cluster() {
+async fn caller_without_a_cluster_is_rejected() {
     for theirs in [None, Some(CLUSTER)] {
-        let mut world = World::new(None, theirs).await;
-        let mut client = world.client().await;
+        let mut fixture = Fixture::new(None, theirs).await;
+        let mut client = fixture.client().await;
         let request = VoteRequest::new(candidate(1), None);
         let voted = client.vote(request, option()).await.unwrap_err();
         let appended = client.append_entries(entries(1..=1, 1), option()).await;
         for error in [voted.to_string(), appended.unwrap_err().to_string()] {
             assert!(error.contains("in no cluster yet"), "{error}");
         }
-        assert_eq!(world.node.cluster(), theirs);
+        assert_eq!(fixture.node.cluster_id(), theirs);
     }
 }
 
 #[tokio::test]
-async fn a_server_that_comes_back_is_reached_again() {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut client = world.client().await;
+async fn server_is_reached_at_its_new_address() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
     let request = || VoteRequest::new(candidate(1), None);
     client.vote(request(), option()).await.unwrap();
     // The server restarts at a new address, which the log supplies here in place of gossip.
     let tasks = Tasks::new();
     let handler = handler(
         FOLLOWER,
-        Arc::clone(&world.node) as _,
+        Arc::clone(&fixture.node) as _,
         &Metrics::new(),
         &tasks,
     );
-    world.address = listen(handler, &tasks).await;
-    client.signs.hang_up();
-    let mut client = world.client().await;
+    fixture.address = listen(handler, &tasks).await;
+    client.heartbeats.disconnect();
+    let mut client = fixture.client().await;
     client.vote(request(), option()).await.unwrap();
-    assert_eq!(world.network.signs.len(), 1);
+    assert_eq!(fixture.network.heartbeat_targets.len(), 1);
 }
 
 #[test]
-fn outcomes_come_back_and_keep_the_form_that_earlier_releases_know() {
+fn outcomes_keep_their_wire_format() {
     use super::message::WireOutcome;
     use herald_store::Reply;
-    use herald_store::catalog::Refusal;
+    use herald_store::catalog::CatalogError;
 
     let (node, name, owner) = ("n".into(), "n".into(), "o".into());
     let replies = vec![Reply::Condition(true)];
-    for (outcome, octets) in [
+    for (outcome, bytes) in [
         (Outcome::applied(Index(7)), &b"\0\x07"[..]),
         (
-            Outcome::Refused(Refusal::MissingService { node }.into()),
+            Outcome::Refused(CatalogError::MissingService { node }.into()),
             b"\x01\x01n",
         ),
         (
-            Outcome::Refused(Refusal::NodeNameTaken { name, owner }.into()),
+            Outcome::Refused(CatalogError::NodeNameTaken { name, owner }.into()),
             b"\x02\x01n\x01o",
         ),
         (
@@ -640,36 +645,33 @@ fn outcomes_come_back_and_keep_the_form_that_earlier_releases_know() {
             b"\x03\0\x07\x01\0\x01",
         ),
     ] {
-        let read = |octets| postcard::from_bytes::<WireOutcome>(octets).map(Outcome::from);
-        assert_eq!(read(octets).unwrap(), outcome);
-        assert!((0..octets.len()).all(|end| read(&octets[..end]).is_err()));
+        let read = |bytes| postcard::from_bytes::<WireOutcome>(bytes).map(Outcome::from);
+        assert_eq!(read(bytes).unwrap(), outcome);
+        assert!((0..bytes.len()).all(|end| read(&bytes[..end]).is_err()));
         assert_eq!(
             postcard::to_stdvec(&WireOutcome::from(outcome)).unwrap(),
-            octets
+            bytes
         );
     }
 }
 
 #[test]
-fn errors_and_consistencies_keep_their_numbers_on_the_wire() {
-    use super::message::{Octets, Request};
+fn errors_and_consistency_modes_keep_their_wire_format() {
+    use super::message::{ByteString, Request};
 
-    fn octets(value: &impl serde::Serialize) -> Vec<u8> {
+    fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
         postcard::to_stdvec(value).unwrap()
     }
     let limit = Duration::from_secs(5);
-    assert_eq!(octets(&ProposeError::Busy { limit: 300 }), [0, 0xac, 2]);
-    assert_eq!(octets(&ProposeError::Deadline { limit }), [1, 5, 0]);
-    assert_eq!(octets(&ProposeError::NoLeader), [2]);
-    let too_large = ProposeError::TooLarge {
-        octets: 9,
-        limit: 8,
-    };
-    assert_eq!(octets(&too_large), [3, 9, 8]);
+    assert_eq!(encoded(&ProposeError::Busy { limit: 300 }), [0, 0xac, 2]);
+    assert_eq!(encoded(&ProposeError::Deadline { limit }), [1, 5, 0]);
+    assert_eq!(encoded(&ProposeError::NoLeader), [2]);
+    let too_large = ProposeError::TooLarge { bytes: 9, limit: 8 };
+    assert_eq!(encoded(&too_large), [3, 9, 8]);
     assert_eq!(postcard::from_bytes(&[3, 9, 8]), Ok(too_large));
     assert!(postcard::from_bytes::<ProposeError>(&[4]).is_err());
     assert_eq!(
-        octets(&[FreshError::NoLeader, FreshError::NotReady]),
+        encoded(&[FreshnessError::NoLeader, FreshnessError::NotReady]),
         [0, 1]
     );
     let all = [
@@ -677,13 +679,13 @@ fn errors_and_consistencies_keep_their_numbers_on_the_wire() {
         Consistency::Consistent,
         Consistency::Stale,
     ];
-    assert_eq!(octets(&all.map(Request::ReadIndex)), [8, 0, 8, 1, 8, 2]);
+    assert_eq!(encoded(&all.map(Request::ReadIndex)), [8, 0, 8, 1, 8, 2]);
     assert_eq!(
-        octets(&Request::SnapshotPart(Octets("ab".into()))),
+        encoded(&Request::SnapshotChunk(ByteString("ab".into()))),
         b"\x05\x02ab"
     );
     assert_eq!(
-        octets(&Request::Propose(vec![Proposal("ab".into())])),
+        encoded(&Request::Propose(vec![Proposal("ab".into())])),
         b"\x07\x01\x02ab"
     );
 }

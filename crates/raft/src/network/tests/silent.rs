@@ -4,113 +4,118 @@ use tokio::io::DuplexStream;
 
 use herald_base::clock;
 
-use super::hostile::piped;
+use super::hostile::connect_in_memory;
 use super::*;
-use crate::network::frame::{FRAME_OCTETS_MAX, FrameReader};
+use crate::network::frame::{FrameReader, MAX_FRAME_BYTES};
 use crate::network::link::Link;
-use crate::network::message::{self, Envelope, Octets, Request, Response};
+use crate::network::message::{self, ByteString, Envelope, Request, Response};
 use crate::network::send;
 
 /// Timeout for one snapshot chunk, on either side.
-const PART: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Sends a request and waits for its response.
-async fn ask(connection: &mut DuplexStream, number: u64, body: Request) -> Response {
-    let mut octets = Vec::new();
-    message::put(&mut octets, &Envelope { number, body }).unwrap();
-    connection.write_all(&octets).await.unwrap();
-    let frame = FrameReader::new(connection, FRAME_OCTETS_MAX).next().await;
-    let answer: Envelope<Response> = message::read(&frame.unwrap().unwrap()).unwrap();
-    assert_eq!(answer.number, number);
-    answer.body
+async fn call(connection: &mut DuplexStream, number: u64, body: Request) -> Response {
+    let mut bytes = Vec::new();
+    message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+    connection.write_all(&bytes).await.unwrap();
+    let frame = FrameReader::new(connection, MAX_FRAME_BYTES)
+        .next_frame()
+        .await;
+    let response: Envelope<Response> = message::decode(&frame.unwrap().unwrap()).unwrap();
+    assert_eq!(response.number, number);
+    response.body
 }
 
-fn part() -> Request {
-    Request::SnapshotPart(Octets(Bytes::from_static(b"part")))
+fn chunk() -> Request {
+    Request::SnapshotChunk(ByteString(Bytes::from_static(b"part")))
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_does_not_go_on_is_thrown_away_and_the_next_one_is_taken() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = piped(&world, Purpose::Snapshot).await;
-    let begun = ask(&mut connection, 1, Request::SnapshotBegin).await;
-    assert!(matches!(begun, Response::SnapshotPart), "{begun:?}");
+async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = connect_in_memory(&fixture, Purpose::Snapshot).await;
+    let begun = call(&mut connection, 1, Request::SnapshotBegin).await;
+    assert!(matches!(begun, Response::SnapshotAck), "{begun:?}");
     for number in 2..5 {
-        tokio::time::sleep(PART.saturating_sub(SECOND)).await;
-        let kept = ask(&mut connection, number, part()).await;
-        assert!(matches!(kept, Response::SnapshotPart), "{kept:?}");
+        tokio::time::sleep(CHUNK_TIMEOUT.saturating_sub(SECOND)).await;
+        let ack = call(&mut connection, number, chunk()).await;
+        assert!(matches!(ack, Response::SnapshotAck), "{ack:?}");
     }
     // Pings from the sender do not extend the timeout.
     for number in 5..15 {
-        tokio::time::sleep(PART / 10).await;
-        let there = ask(&mut connection, number, Request::Ping).await;
-        assert!(matches!(there, Response::Pong), "{there:?}");
+        tokio::time::sleep(CHUNK_TIMEOUT / 10).await;
+        let pong = call(&mut connection, number, Request::Ping).await;
+        assert!(matches!(pong, Response::Pong), "{pong:?}");
     }
     tokio::time::sleep(SECOND).await;
-    let refused = ask(&mut connection, 15, part()).await;
-    let Response::Failed(text) = refused else {
-        panic!("{refused:?}");
+    let rejected = call(&mut connection, 15, chunk()).await;
+    let Response::Failed(text) = rejected else {
+        panic!("{rejected:?}");
     };
     assert_eq!(text, "a part before the beginning");
-    let begun = ask(&mut connection, 16, Request::SnapshotBegin).await;
-    assert!(matches!(begun, Response::SnapshotPart), "{begun:?}");
+    let begun = call(&mut connection, 16, Request::SnapshotBegin).await;
+    assert!(matches!(begun, Response::SnapshotAck), "{begun:?}");
 }
 
 /// A server that answers pings and the start of a snapshot, but never acknowledges a chunk.
-async fn speechless(connection: DuplexStream) {
+async fn stalling_server(connection: DuplexStream) {
     let (reading, mut writing) = tokio::io::split(connection);
-    let mut reading = FrameReader::new(reading, FRAME_OCTETS_MAX);
-    while let Ok(Some(frame)) = reading.next().await {
-        let Envelope { number, body } = message::read::<Envelope<Request>>(&frame).unwrap();
+    let mut reading = FrameReader::new(reading, MAX_FRAME_BYTES);
+    while let Ok(Some(frame)) = reading.next_frame().await {
+        let Envelope { number, body } = message::decode::<Envelope<Request>>(&frame).unwrap();
         let body = match body {
             Request::Ping => Response::Pong,
-            Request::SnapshotBegin => Response::SnapshotPart,
+            Request::SnapshotBegin => Response::SnapshotAck,
             _ => continue,
         };
-        let mut octets = Vec::new();
-        message::put(&mut octets, &Envelope { number, body }).unwrap();
-        writing.write_all(&octets).await.unwrap();
+        let mut bytes = Vec::new();
+        message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+        writing.write_all(&bytes).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_keep_a_part_in_time_is_not_waited_for() {
+async fn unacknowledged_chunk_times_out() {
     let tasks = Tasks::new();
     let (ours, theirs) = tokio::io::duplex(4 << 20);
-    tasks.spawn(speechless(theirs));
-    let (reading, writing) = tokio::io::split(Box::new(ours) as Box<dyn herald_rpc::Octets>);
-    let reading = FrameReader::new(reading, FRAME_OCTETS_MAX);
-    let counts = Counts::of(&Metrics::new());
+    tasks.spawn(stalling_server(theirs));
+    let (reading, writing) = tokio::io::split(Box::new(ours) as Box<dyn herald_rpc::IoStream>);
+    let reading = FrameReader::new(reading, MAX_FRAME_BYTES);
+    let counts = NetworkMetrics::from_registry(&Metrics::new());
     let link = Link::start(reading, writing, Purpose::Snapshot, &counts, &tasks);
-    for octets in [1_000, 5_000_000] {
+    for bytes in [1_000, 5_000_000] {
         let snapshot = Snapshot {
             meta: meta(),
-            snapshot: Image::Memory(vec![1; octets].into()),
+            snapshot: SnapshotImage::Memory(vec![1; bytes].into()),
         };
         let start = clock::now();
-        let sent = send::send_over(&link, vote(1), snapshot);
-        let sent = tokio::time::timeout(10 * PART, sent).await;
+        let sent = send::send_snapshot(&link, vote(1), snapshot);
+        let sent = tokio::time::timeout(10 * CHUNK_TIMEOUT, sent).await;
         let error = sent.expect("it gives up").unwrap_err().to_string();
         assert!(
             error.contains("timed out waiting for a snapshot chunk"),
             "{error}"
         );
-        let took = start.elapsed();
-        assert!((PART..PART + SECOND).contains(&took), "{took:?}");
+        let elapsed = start.elapsed();
+        assert!(
+            (CHUNK_TIMEOUT..CHUNK_TIMEOUT + SECOND).contains(&elapsed),
+            "{elapsed:?}"
+        );
     }
     assert!(link.is_open(), "the server is there");
 }
 
 #[tokio::test(start_paused = true)]
-async fn signs_of_life_alone_hold_no_place_however_they_come() {
-    let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = piped(&world, Purpose::Heartbeats).await;
+async fn pings_alone_do_not_keep_a_connection_open() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut connection = connect_in_memory(&fixture, Purpose::Heartbeats).await;
     let ping = |number| {
-        let mut octets = Vec::new();
+        let mut bytes = Vec::new();
         let body = Request::Ping;
-        message::put(&mut octets, &Envelope { number, body }).unwrap();
-        octets
+        message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+        bytes
     };
     let start = clock::now();
     // Always send the start of the next ping too, so that the reader is never between messages.
@@ -126,6 +131,6 @@ async fn signs_of_life_alone_hold_no_place_however_they_come() {
         rest = end.to_vec();
         tokio::time::sleep(SECOND).await;
     }
-    let took = start.elapsed();
-    assert!((10 * SECOND..13 * SECOND).contains(&took), "{took:?}");
+    let elapsed = start.elapsed();
+    assert!((10 * SECOND..13 * SECOND).contains(&elapsed), "{elapsed:?}");
 }

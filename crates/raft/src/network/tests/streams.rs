@@ -5,31 +5,31 @@ use openraft::errors::RPCError;
 use super::*;
 
 /// Returns a fixture whose follower is not listening.
-async fn deserted() -> World {
-    let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
+async fn without_follower() -> Fixture {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    world.address = socket.local_addr().unwrap();
-    world
+    fixture.address = socket.local_addr().unwrap();
+    fixture
 }
 
 #[tokio::test]
-async fn a_server_that_is_gone_is_missed_once_there_is_something_to_send() {
-    let mut world = deserted().await;
-    let mut client = world.client().await;
-    let requests = futures_util::stream::iter([sign_of_life()]);
+async fn unreachable_server_is_reported_at_the_first_request() {
+    let mut fixture = without_follower().await;
+    let mut client = fixture.client().await;
+    let requests = futures_util::stream::iter([heartbeat()]);
     let mut results = client.stream_append(requests, option()).await.unwrap();
-    let missed = results.next().await.unwrap();
+    let result = results.next().await.unwrap();
     assert!(
-        matches!(missed, Err(RPCError::Unreachable(_))),
-        "{missed:?}"
+        matches!(result, Err(RPCError::Unreachable(_))),
+        "{result:?}"
     );
     assert!(results.next().await.is_none());
 }
 
 #[tokio::test]
-async fn nobody_is_dialled_for_nothing() {
-    let mut world = deserted().await;
-    let mut client = world.client().await;
+async fn empty_stream_does_not_dial() {
+    let mut fixture = without_follower().await;
+    let mut client = fixture.client().await;
     let nothing = futures_util::stream::empty();
     let mut results = client.stream_append(nothing, option()).await.unwrap();
     assert!(results.next().await.is_none());

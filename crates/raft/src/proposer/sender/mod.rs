@@ -14,44 +14,44 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use herald_base::conn_limit::shares::Reservation;
+use herald_base::conn_limit::quota::Reservation;
 use herald_store::Outcome;
 
-use super::{Brought, Caller, QueuedCommand};
+use super::{Caller, ForwardedBatch, QueuedCommand};
 use crate::ProposeError;
 use crate::core::{Core, Destination, SubmitError};
-use crate::peer::AskError;
+use crate::peer::PeerError;
 use crate::status::Role;
 use crate::types::ServerId;
 
 /// Maximum batches in flight, to all current and former leaders together.
-const BATCHES_MAX: usize = 64;
+const MAX_BATCHES: usize = 64;
 /// Maximum unapplied batches in the log while this server is the leader.
-const HERE_MAX: usize = 1;
+const MAX_LOCAL_BATCHES: usize = 1;
 /// Maximum batches in flight to a remote leader. More than one, so that the next has arrived when
 /// the leader is ready for it.
-const THERE_MAX: usize = 4;
+const MAX_REMOTE_BATCHES: usize = 4;
 /// After another server has applied a command, the maximum wait for it to be applied locally.
-pub const APPLIED_HERE: Duration = Duration::from_millis(100);
+pub const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Outcomes = Vec<Result<Outcome, SubmitError>>;
 
-pub(super) struct Sender {
+pub(super) struct Batcher {
     core: Core,
-    batch_length_max: usize,
+    max_batch_length: usize,
     /// The leader when the last batch was sent.
     leader: Option<ServerId>,
     /// Incremented at each change of leader.
     epoch: u64,
     /// The number of batches in flight to that leader.
-    to_leader: usize,
+    in_flight: usize,
 }
 
 /// Commands that are sent to the leader together.
 #[derive(Default)]
 struct Batch {
     own: Vec<QueuedCommand>,
-    brought: Vec<Brought>,
+    forwarded: Vec<ForwardedBatch>,
 }
 
 /// The outcomes for this server's own callers.
@@ -62,25 +62,29 @@ struct OwnOutcomes {
 
 impl Batch {
     fn len(&self) -> usize {
-        let brought = self.brought.iter().map(|brought| brought.commands.len());
-        self.own.len() + brought.sum::<usize>()
+        let forwarded = self
+            .forwarded
+            .iter()
+            .map(|forwarded| forwarded.commands.len());
+        self.own.len() + forwarded.sum::<usize>()
     }
 
     /// Drops commands whose caller has timed out, since it may have retried on another server.
-    fn forget_gone(&mut self) {
-        self.own.retain(|queued| !queued.caller.has_gone());
-        self.brought.retain(|brought| !brought.answer.is_closed());
+    fn drop_cancelled(&mut self) {
+        self.own.retain(|queued| !queued.caller.is_cancelled());
+        self.forwarded
+            .retain(|forwarded| !forwarded.responder.is_closed());
     }
 }
 
-impl Sender {
-    pub(super) fn new(core: Core, batch_length_max: usize) -> Self {
+impl Batcher {
+    pub(super) fn new(core: Core, max_batch_length: usize) -> Self {
         Self {
             core,
-            batch_length_max,
+            max_batch_length,
             leader: None,
             epoch: 0,
-            to_leader: 0,
+            in_flight: 0,
         }
     }
 
@@ -88,75 +92,75 @@ impl Sender {
     pub(super) async fn run(
         mut self,
         mut queued: mpsc::Receiver<QueuedCommand>,
-        mut brought: mpsc::Receiver<Brought>,
+        mut forwarded: mpsc::Receiver<ForwardedBatch>,
     ) {
         let core = self.core.clone();
-        let (mut under_way, mut committed) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut batches, mut committed) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut status = core.status.subscribe();
         let mut batch = Batch::default();
         loop {
-            let takes = self.has_room() && under_way.len() < BATCHES_MAX;
+            let can_send = self.has_capacity() && batches.len() < MAX_BATCHES;
             tokio::select! {
-                Some(answered) = under_way.next() => {
-                    let answered: OwnOutcomes = answered;
-                    if answered.epoch == self.epoch {
-                        self.to_leader -= 1;
+                Some(finished) = batches.next() => {
+                    let finished: OwnOutcomes = finished;
+                    if finished.epoch == self.epoch {
+                        self.in_flight -= 1;
                     }
-                    committed.push(answer(&core, answered.own));
+                    committed.push(respond_after_apply(&core, finished.own));
                     continue;
                 }
                 Some(()) = committed.next() => continue,
                 // Wake at a change of leader, so that batches stuck with the old one do not block
                 // the new one.
                 _ = status.changed() => continue,
-                count = queued.recv_many(&mut batch.own, self.batch_length_max), if takes => {
+                count = queued.recv_many(&mut batch.own, self.max_batch_length), if can_send => {
                     if count == 0 {
                         break;
                     }
                 }
-                Some(one) = brought.recv(), if takes => batch.brought.push(one),
+                Some(one) = forwarded.recv(), if can_send => batch.forwarded.push(one),
             }
             // Callers that were answered together return together, so let them queue first.
             tokio::task::yield_now().await;
-            self.gather(&mut batch, &mut queued, &mut brought);
-            batch.forget_gone();
+            self.fill_batch(&mut batch, &mut queued, &mut forwarded);
+            batch.drop_cancelled();
             if batch.len() == 0 {
                 continue;
             }
-            self.to_leader += 1;
+            self.in_flight += 1;
             let batch = std::mem::take(&mut batch);
-            under_way.push(send(&core, self.epoch, batch));
+            batches.push(send_batch(&core, self.epoch, batch));
         }
     }
 
     /// Returns whether another batch may be sent, resetting the count if the leader has changed.
-    fn has_room(&mut self) -> bool {
-        let (leader, most) = match self.core.way() {
-            Destination::Here => (Some(self.core.id), HERE_MAX),
-            Destination::There(leader, _) => (Some(leader), THERE_MAX),
-            Destination::Nowhere => (None, BATCHES_MAX),
+    fn has_capacity(&mut self) -> bool {
+        let (leader, limit) = match self.core.destination() {
+            Destination::Local => (Some(self.core.id), MAX_LOCAL_BATCHES),
+            Destination::Remote(leader, _) => (Some(leader), MAX_REMOTE_BATCHES),
+            Destination::NoLeader => (None, MAX_BATCHES),
         };
         if leader != self.leader {
             self.leader = leader;
             self.epoch += 1;
-            self.to_leader = 0;
+            self.in_flight = 0;
         }
-        self.to_leader < most
+        self.in_flight < limit
     }
 
     /// Fills the batch with whatever else is queued.
-    fn gather(
+    fn fill_batch(
         &self,
         batch: &mut Batch,
         queued: &mut mpsc::Receiver<QueuedCommand>,
-        brought: &mut mpsc::Receiver<Brought>,
+        forwarded: &mut mpsc::Receiver<ForwardedBatch>,
     ) {
-        while batch.len() < self.batch_length_max
-            && let Ok(more) = brought.try_recv()
+        while batch.len() < self.max_batch_length
+            && let Ok(more) = forwarded.try_recv()
         {
-            batch.brought.push(more);
+            batch.forwarded.push(more);
         }
-        while batch.len() < self.batch_length_max
+        while batch.len() < self.max_batch_length
             && let Ok(more) = queued.try_recv()
         {
             batch.own.push(more);
@@ -166,28 +170,30 @@ impl Sender {
 
 /// Returns outcomes to their callers, after waiting briefly for their writes to be readable
 /// locally.
-async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, SubmitError>)>) {
+async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome, SubmitError>)>) {
     let index = |(_, result): &(_, Result<Outcome, SubmitError>)| match result {
         Ok(Outcome::Applied { index, .. }) => Some(*index),
         _ => None,
     };
-    if let Some(last) = answered.iter().filter_map(index).max() {
-        drop(timeout(APPLIED_HERE, core.wait_applied(last)).await);
+    if let Some(last) = finished.iter().filter_map(index).max() {
+        drop(timeout(LOCAL_APPLY_TIMEOUT, core.wait_applied(last)).await);
     }
-    for (caller, result) in answered {
-        caller.answer(result);
+    for (caller, result) in finished {
+        caller.respond(result);
     }
 }
 
 /// Sends a batch to the leader, and returns the outcomes of forwarded commands to their followers.
-async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
-    let way = core.way();
-    let stays = |it: &mut QueuedCommand| it.caller.leader_only && !matches!(way, Destination::Here);
-    for queued in batch.own.extract_if(.., stays) {
-        queued.caller.answer(Err(SubmitError::NotLeading));
+async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
+    let destination = core.destination();
+    let must_be_local = |it: &mut QueuedCommand| {
+        it.caller.leader_only && !matches!(destination, Destination::Local)
+    };
+    for queued in batch.own.extract_if(.., must_be_local) {
+        queued.caller.respond(Err(SubmitError::NotLeader));
     }
-    let sent = !matches!(way, Destination::Nowhere);
-    let mut reservations = Vec::with_capacity(batch.own.len() + batch.brought.len());
+    let sent = !matches!(destination, Destination::NoLeader);
+    let mut reservations = Vec::with_capacity(batch.own.len() + batch.forwarded.len());
     let split = |queued: QueuedCommand| {
         reservations.push(queued.reservation);
         let mut caller = queued.caller;
@@ -195,63 +201,63 @@ async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
         (queued.command, caller)
     };
     let (mut commands, callers): (Vec<_>, Vec<_>) = batch.own.into_iter().map(split).unzip();
-    let mut waiting = Vec::with_capacity(batch.brought.len());
-    for brought in batch.brought {
-        if matches!(way, Destination::Here) {
-            waiting.push((brought.commands.len(), brought.answer));
-            commands.extend(brought.commands);
-            reservations.push(brought.reservation);
+    let mut waiting = Vec::with_capacity(batch.forwarded.len());
+    for forwarded in batch.forwarded {
+        if matches!(destination, Destination::Local) {
+            waiting.push((forwarded.commands.len(), forwarded.responder));
+            commands.extend(forwarded.commands);
+            reservations.push(forwarded.reservation);
         } else {
             // This server is no longer the leader, and never forwards a second time.
-            let refused = vec![Err(SubmitError::NotLeading); brought.commands.len()];
-            drop(brought.answer.send(refused));
+            let rejected = vec![Err(SubmitError::NotLeader); forwarded.commands.len()];
+            drop(forwarded.responder.send(rejected));
         }
     }
     let count = commands.len();
-    let mut results = carry_out(core, way, commands, reservations).await;
+    let mut results = submit_to(core, destination, commands, reservations).await;
     // Any command without a result has an unknown outcome.
     results.resize(count, Err(SubmitError::Unknown));
     let mut results = results.into_iter();
     let own = callers.into_iter().zip(results.by_ref()).collect();
-    for (count, answer) in waiting {
+    for (count, responder) in waiting {
         // The follower may have timed out.
-        drop(answer.send(results.by_ref().take(count).collect()));
+        drop(responder.send(results.by_ref().take(count).collect()));
     }
     OwnOutcomes { epoch, own }
 }
 
-async fn carry_out(
+async fn submit_to(
     core: &Core,
-    way: Destination,
+    destination: Destination,
     commands: Vec<Bytes>,
     reservations: Vec<Arc<Reservation>>,
 ) -> Outcomes {
     let count = commands.len();
-    match way {
-        Destination::Here => core.submit(commands, reservations).await,
-        Destination::There(leader, address) if count > 0 => {
-            let asked = core.asks.propose(leader, address, commands);
-            match timeout(core.deadline, asked).await {
-                Ok(Ok(results)) => results.into_iter().map(fate).collect(),
-                Ok(Err(AskError::NotSent(_))) => vec![Err(SubmitError::NotLeading); count],
-                Ok(Err(AskError::Unknown(_))) | Err(_) => Vec::new(),
+    match destination {
+        Destination::Local => core.submit(commands, reservations).await,
+        Destination::Remote(leader, address) if count > 0 => {
+            let request = core.peer_client.propose(leader, address, commands);
+            match timeout(core.write_timeout, request).await {
+                Ok(Ok(results)) => results.into_iter().map(from_remote_result).collect(),
+                Ok(Err(PeerError::NotSent(_))) => vec![Err(SubmitError::NotLeader); count],
+                Ok(Err(PeerError::Unknown(_))) | Err(_) => Vec::new(),
             }
         }
-        Destination::Nowhere if core.status.borrow().role == Role::Stopped => {
+        Destination::NoLeader if core.status.borrow().role == Role::Stopped => {
             vec![Err(SubmitError::Stopped); count]
         }
-        Destination::There(..) | Destination::Nowhere => vec![Err(SubmitError::NotLeading); count],
+        Destination::Remote(..) | Destination::NoLeader => vec![Err(SubmitError::NotLeader); count],
     }
 }
 
 /// Converts a remote leader's result. An error is retried only if it shows that the command was not
 /// applied.
-fn fate(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
+fn from_remote_result(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
         ProposeError::NoLeader
         | ProposeError::Busy { .. }
         | ProposeError::Backlog { .. }
-        | ProposeError::NoRoom => SubmitError::NotLeading,
+        | ProposeError::DiskFull => SubmitError::NotLeader,
         // This server has already validated the size, so the leader must have a different limit.
         ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,
     })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 
-use herald_base::conn_limit::shares::Share;
+use herald_base::conn_limit::quota::Quota;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store::catalog::{Deregistration, Operation};
@@ -12,22 +12,22 @@ use herald_store::{Command, open_server, stored};
 use herald_types::{Consistency, Index};
 
 use super::*;
-use crate::peer::Asks;
+use crate::peer::PeerClient;
 use crate::proposer::ForwardInbox;
 use crate::status::Status;
-use crate::{self as raft, FreshError, Identity, Raft};
+use crate::{self as raft, FreshnessError, Identity, Raft};
 
 /// Records the target and size of each batch, and never responds.
-struct Silent(mpsc::Sender<(ServerId, usize)>);
+struct SilentClient(mpsc::Sender<(ServerId, usize)>);
 
 #[async_trait]
-impl Asks for Silent {
+impl PeerClient for SilentClient {
     async fn propose(
         &self,
         leader: ServerId,
         _: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError> {
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
         self.0.try_send((leader, commands.len())).unwrap();
         std::future::pending().await
     }
@@ -37,7 +37,7 @@ impl Asks for Silent {
         _: ServerId,
         _: SocketAddr,
         _: Consistency,
-    ) -> Result<Result<Index, FreshError>, AskError> {
+    ) -> Result<Result<Index, FreshnessError>, PeerError> {
         std::future::pending().await
     }
 
@@ -50,7 +50,7 @@ impl Asks for Silent {
     }
 }
 
-fn following(leader: u128) -> Arc<Status> {
+fn follower_status(leader: u128) -> Arc<Status> {
     Arc::new(Status {
         leader: Some(ServerId(leader)),
         leader_address: Some(([127, 0, 0, 1], 8300).into()),
@@ -58,8 +58,8 @@ fn following(leader: u128) -> Arc<Status> {
     })
 }
 
-async fn alone(tasks: &Tasks) -> Raft {
-    raft::alone(open_server().0, &Metrics::new(), tasks).await
+async fn start_raft(tasks: &Tasks) -> Raft {
+    raft::start_single_node(open_server().0, &Metrics::new(), tasks).await
 }
 
 fn command() -> Bytes {
@@ -70,18 +70,18 @@ fn command() -> Bytes {
     ))
 }
 
-fn queued() -> (
+fn queued_command() -> (
     QueuedCommand,
     oneshot::Receiver<Result<Outcome, SubmitError>>,
 ) {
-    let (answer, outcome) = oneshot::channel();
+    let (responder, outcome) = oneshot::channel();
     let caller = Caller {
         leader_only: false,
-        answer: Some(answer),
+        responder: Some(responder),
         sent: false,
     };
     let command = command();
-    let reservation = Share::new(0).try_hold(0).unwrap().into();
+    let reservation = Quota::new(0).try_reserve(0).unwrap().into();
     (
         QueuedCommand {
             command,
@@ -93,25 +93,25 @@ fn queued() -> (
 }
 
 #[tokio::test]
-async fn what_comes_meanwhile_goes_together_and_to_the_next_leader_at_once() {
+async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
     let tasks = Tasks::new();
-    let raft = alone(&tasks).await;
+    let raft = start_raft(&tasks).await;
     // Given a leader with the maximum number of batches in flight.
     let mut core = raft.node.core.clone();
-    let (asked, mut batches) = mpsc::channel(THERE_MAX + 1);
-    core.asks = Arc::new(Silent(asked));
-    core.status = watch::channel(following(2)).0;
+    let (recorder, mut batches) = mpsc::channel(MAX_REMOTE_BATCHES + 1);
+    core.peer_client = Arc::new(SilentClient(recorder));
+    core.status = watch::channel(follower_status(2)).0;
     let status = core.status.clone();
     let (queue, waiting) = mpsc::channel(64);
-    let (_porter, brought) = mpsc::channel(1);
-    let told = async {
+    let (_porter, forwarded) = mpsc::channel(1);
+    let scenario = async {
         let mut outcomes = Vec::new();
         let mut push = async || {
-            let (queued, outcome) = queued();
+            let (queued, outcome) = queued_command();
             outcomes.push(outcome);
             assert!(queue.send(queued).await.is_ok());
         };
-        for _ in 0..THERE_MAX {
+        for _ in 0..MAX_REMOTE_BATCHES {
             push().await;
             assert_eq!(batches.recv().await, Some((ServerId(2), 1)));
         }
@@ -124,61 +124,61 @@ async fn what_comes_meanwhile_goes_together_and_to_the_next_leader_at_once() {
         }
         assert!(batches.try_recv().is_err());
         // Then a new leader gets them, although the first has not responded.
-        status.send_replace(following(3));
+        status.send_replace(follower_status(3));
         assert_eq!(batches.recv().await, Some((ServerId(3), 3)));
     };
     tokio::select! {
-        () = Sender::new(core, 512).run(waiting, brought) => panic!("it has ended"),
-        () = told => {}
+        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("it has ended"),
+        () = scenario => {}
     }
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 
 #[tokio::test]
-async fn what_others_bring_is_not_brought_further() {
+async fn forwarded_commands_are_not_forwarded_again() {
     let tasks = Tasks::new();
-    let raft = alone(&tasks).await;
+    let raft = start_raft(&tasks).await;
     let mut core = raft.node.core.clone();
-    let (asked, mut batches) = mpsc::channel(1);
-    core.asks = Arc::new(Silent(asked));
-    core.status = watch::channel(following(2)).0;
+    let (recorder, mut batches) = mpsc::channel(1);
+    core.peer_client = Arc::new(SilentClient(recorder));
+    core.status = watch::channel(follower_status(2)).0;
     let (_queue, waiting) = mpsc::channel(1);
-    let (porter, brought) = mpsc::channel(1);
-    let porter = ForwardInbox {
-        queue: porter,
-        backlog: Share::new(1 << 20),
+    let (inbox, forwarded) = mpsc::channel(1);
+    let inbox = ForwardInbox {
+        queue: inbox,
+        backlog: Quota::new(1 << 20),
     };
     let results = tokio::select! {
-        () = Sender::new(core, 512).run(waiting, brought) => panic!("it has ended"),
-        results = porter.bring(vec![command(); 2]) => results,
+        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("it has ended"),
+        results = inbox.submit(vec![command(); 2]) => results,
     };
     assert_eq!(
         results,
-        [Err(SubmitError::NotLeading), Err(SubmitError::NotLeading)]
+        [Err(SubmitError::NotLeader), Err(SubmitError::NotLeader)]
     );
     assert!(batches.try_recv().is_err());
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 
 #[tokio::test]
-async fn everybody_gets_the_outcomes_of_their_own_commands() {
+async fn each_caller_gets_its_own_outcomes() {
     let tasks = Tasks::new();
-    let raft = alone(&tasks).await;
+    let raft = start_raft(&tasks).await;
     let core = raft.node.core.clone();
     let (queue, waiting) = mpsc::channel(4);
-    let (porter, brought) = mpsc::channel(1);
-    let porter = ForwardInbox {
-        queue: porter,
-        backlog: Share::new(1 << 20),
+    let (inbox, forwarded) = mpsc::channel(1);
+    let inbox = ForwardInbox {
+        queue: inbox,
+        backlog: Quota::new(1 << 20),
     };
-    let ((first, one), (second, two)) = (queued(), queued());
+    let ((first, one), (second, two)) = (queued_command(), queued_command());
     assert!(queue.send(first).await.is_ok());
     assert!(queue.send(second).await.is_ok());
-    let mut sender = std::pin::pin!(Sender::new(core, 512).run(waiting, brought));
-    let told = async { tokio::join!(porter.bring(vec![command(); 3]), one, two) };
+    let mut sender = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
+    let scenario = async { tokio::join!(inbox.submit(vec![command(); 3]), one, two) };
     let (theirs, one, two) = tokio::select! {
         () = &mut sender => panic!("it has ended"),
-        told = told => told,
+        scenario = scenario => scenario,
     };
     let ours = [one.unwrap(), two.unwrap()];
     let mut all: Vec<_> = ours.iter().chain(&theirs).cloned().collect();

@@ -1,7 +1,7 @@
 //! Listener tests with a small service, over real sockets, or in memory where time matters.
 
-mod bounds;
 mod calls;
+mod limits;
 mod random;
 mod transcripts;
 
@@ -11,10 +11,10 @@ use tokio::sync::watch;
 use super::*;
 use crate::BoxFuture;
 use crate::codec::{RequestHeader, ResponseHeader};
-use crate::{Call, CallResult, Fault, octet};
+use crate::{Call, CallResult, ServiceError, protocol};
 
 /// Timeout for things that should happen immediately.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The recorded server's response to `Status.Leader`.
 const LEADER: &[u8] = b"\xb0127.0.0.81:27300";
@@ -25,9 +25,9 @@ struct TestService {
     parked: watch::Sender<usize>,
 }
 
-struct Parked<'a>(&'a watch::Sender<usize>);
+struct ParkGuard<'a>(&'a watch::Sender<usize>);
 
-impl Drop for Parked<'_> {
+impl Drop for ParkGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|parked| *parked -= 1);
     }
@@ -36,7 +36,7 @@ impl Drop for Parked<'_> {
 impl TestService {
     async fn park(&self) -> CallResult {
         self.parked.send_modify(|parked| *parked += 1);
-        let _parked = Parked(&self.parked);
+        let _parked = ParkGuard(&self.parked);
         std::future::pending().await
     }
 }
@@ -46,12 +46,14 @@ impl Service for TestService {
         Box::pin(async move {
             match call.method {
                 "Test.Echo" => Ok(call.body.to_vec()),
-                "Test.Fail" => Err(Fault::Answer("no such node".to_owned())),
+                "Test.Fail" => Err(ServiceError::Method("no such node".to_owned())),
                 "Test.Park" => self.park().await,
                 "Test.Panic" => panic!("simulated bug in the service"),
-                "Test.Large" => Ok(large(call.body)),
+                "Test.Large" => Ok(large_value(call.body)),
                 "Status.Leader" => Ok(LEADER.to_vec()),
-                method => Err(Fault::Call(format!("rpc: can't find method {method}"))),
+                method => Err(ServiceError::BadRequest(format!(
+                    "rpc: can't find method {method}"
+                ))),
             }
         })
     }
@@ -62,7 +64,7 @@ impl Service for TestService {
 }
 
 /// Returns a value whose size in MiB is the first byte of `body`.
-fn large(body: &[u8]) -> Vec<u8> {
+fn large_value(body: &[u8]) -> Vec<u8> {
     let length = usize::from(body[0]) << 20;
     let mut value = vec![0xdb];
     value.extend(u32::try_from(length).unwrap().to_be_bytes());
@@ -73,45 +75,45 @@ fn large(body: &[u8]) -> Vec<u8> {
 fn config() -> Config {
     Config {
         bind: ([127, 0, 0, 1], 0).into(),
-        connections_max: 1_000,
-        connections_of_client_max: 900,
+        max_connections: 1_000,
+        max_conns_per_client: 900,
         handshake_timeout: Duration::from_secs(5),
-        streams_max: 100,
-        request_octets_max: 1 << 20,
+        max_streams: 100,
+        max_request_bytes: 1 << 20,
         tls: None,
         tls_only: false,
     }
 }
 
 /// A running listener, with handles for observing it.
-struct Served {
+struct TestListener {
     address: SocketAddr,
-    of_client_max: Arc<AtomicUsize>,
+    max_conns_per_client: Arc<AtomicUsize>,
     parked: watch::Receiver<usize>,
-    counts: Counts,
+    metrics: RpcMetrics,
     /// Serves in-memory connections, which bypass the socket.
     server: Arc<Server>,
     tasks: Tasks,
 }
 
-impl Served {
+impl TestListener {
     fn start(config: Config) -> Self {
         let (sender, parked) = watch::channel(0);
         let handlers = Handlers {
             service: Arc::new(TestService { parked: sender }),
             raft: None,
         };
-        let (tasks, counts) = (Tasks::new(), Counts::new(&Metrics::new()));
+        let (tasks, metrics) = (Tasks::new(), RpcMetrics::new(&Metrics::new()));
         let listener = Listener::bind(config.clone()).unwrap();
-        let (address, of_client_max) = (listener.address(), listener.connections_of_client_max());
-        let ended = listener.ended.clone();
-        listener.start(handlers.clone(), counts.clone(), &tasks);
+        let (address, max_of_client) = (listener.address(), listener.max_conns_per_client());
+        let ended = listener.disconnects.clone();
+        listener.start(handlers.clone(), metrics.clone(), &tasks);
         Self {
             address,
-            of_client_max,
+            max_conns_per_client: max_of_client,
             parked,
-            server: server(config, handlers, ended, counts.clone(), &tasks),
-            counts,
+            server: build_server(config, handlers, ended, metrics.clone(), &tasks),
+            metrics,
             tasks,
         }
     }
@@ -135,10 +137,10 @@ impl Served {
     }
 
     /// Waits until `count` calls are parked.
-    async fn parked(&mut self, count: usize) {
+    async fn wait_for_parked(&mut self, count: usize) {
         let parked = self.parked.wait_for(|parked| *parked == count);
         drop(
-            tokio::time::timeout(PATIENCE, parked)
+            tokio::time::timeout(TIMEOUT, parked)
                 .await
                 .unwrap()
                 .unwrap(),
@@ -146,62 +148,62 @@ impl Served {
     }
 
     /// Asserts that a call on a new connection succeeds.
-    async fn assert_answers(&self) {
-        let mut plain = self.connect(&[octet::CALLS]).await;
+    async fn assert_responsive(&self) {
+        let mut plain = self.connect(&[protocol::RPC]).await;
         plain
             .write_all(&request(1, "Test.Echo", b"\x2a"))
             .await
             .unwrap();
         let expected = response(1, "Test.Echo", "", b"\x2a");
-        assert_eq!(take(&mut plain, expected.len()).await, expected);
+        assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
     }
 }
 
 fn request(sequence: u64, method: &str, body: &[u8]) -> Vec<u8> {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let method = method.to_owned();
-    RequestHeader { method, sequence }.write(&mut octets);
-    octets.extend(body);
-    octets
+    RequestHeader { method, sequence }.write(&mut bytes);
+    bytes.extend(body);
+    bytes
 }
 
 fn response(sequence: u64, method: &str, error: &str, body: &[u8]) -> Vec<u8> {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let header = ResponseHeader {
         error: error.to_owned(),
         method: method.to_owned(),
         sequence,
     };
-    header.write(&mut octets);
-    octets.extend(body);
-    octets
+    header.write(&mut bytes);
+    bytes.extend(body);
+    bytes
 }
 
 /// Reads exactly `count` bytes.
-async fn take(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<u8> {
-    let mut octets = vec![0; count];
-    let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut octets));
+async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<u8> {
+    let mut bytes = vec![0; count];
+    let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut bytes));
     read.await.expect("octets come in time").unwrap();
-    octets
+    bytes
 }
 
 /// Reads until the peer closes or resets the connection.
-async fn rest(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
-    let mut octets = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut octets));
+async fn read_until_closed(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut bytes));
     // Closing a connection with unread data resets it.
     let _ = read.await.expect("the connection is closed in time");
-    octets
+    bytes
 }
 
 /// Encodes a yamux frame.
 fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let mut octets = vec![0, kind];
-    octets.extend(flags.to_be_bytes());
-    octets.extend(stream.to_be_bytes());
-    octets.extend(u32::try_from(payload.len()).unwrap().to_be_bytes());
-    octets.extend(payload);
-    octets
+    let mut bytes = vec![0, kind];
+    bytes.extend(flags.to_be_bytes());
+    bytes.extend(stream.to_be_bytes());
+    bytes.extend(u32::try_from(payload.len()).unwrap().to_be_bytes());
+    bytes.extend(payload);
+    bytes
 }
 
 const SYN: u16 = 1;
@@ -214,11 +216,11 @@ type Frame = (u8, u16, u32, Vec<u8>);
 /// Reads the next frame, skipping acknowledgements and window updates.
 async fn next_frame(stream: &mut (impl AsyncRead + Unpin)) -> Frame {
     loop {
-        let header = take(stream, 12).await;
+        let header = read_bytes(stream, 12).await;
         let word = |at: usize| u32::from_be_bytes(header[at..at + 4].try_into().unwrap());
         let flags = u16::from_be_bytes([header[2], header[3]]);
         let length = if header[1] == 0 { word(8) } else { 0 };
-        let payload = take(stream, usize::try_from(length).unwrap()).await;
+        let payload = read_bytes(stream, usize::try_from(length).unwrap()).await;
         if header[1] != 1 || flags & (FIN | RST) != 0 {
             return (header[1], flags, word(4), payload);
         }

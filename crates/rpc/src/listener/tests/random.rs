@@ -7,10 +7,10 @@ use super::*;
 /// Generates a protocol byte followed by input that is often almost valid.
 fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
     let first = prop_oneof![
-        Just(octet::CALLS),
-        Just(octet::MUX),
-        Just(octet::SNAPSHOT),
-        Just(octet::TLS),
+        Just(protocol::RPC),
+        Just(protocol::MUX),
+        Just(protocol::SNAPSHOT),
+        Just(protocol::TLS),
         any::<u8>(),
     ];
     let frames = (
@@ -34,22 +34,22 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
 }
 
 #[test]
-fn arbitrary_octets_harm_no_other_connection_and_no_other_stream() {
+fn arbitrary_input_affects_no_other_connection_or_stream() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _inside = runtime.enter();
-    let served = Served::start(config());
+    let listener = TestListener::start(config());
     proptest!(ProptestConfig::with_cases(200), |((first, parts) in conversation())| {
         runtime.block_on(async {
-            let mut stream = served.connect(&[first]).await;
+            let mut stream = listener.connect(&[first]).await;
             for part in &parts {
                 // The server may have closed it.
                 let _ = stream.write_all(part).await;
             }
-            served.assert_answers().await;
+            listener.assert_responsive().await;
             // The same input on one stream of a mux, next to another stream.
-            let mut mux = served.connect(&[octet::MUX]).await;
-            let octets = parts.concat();
-            mux.write_all(&frame(0, 1, 1, &octets)).await.unwrap();
+            let mut mux = listener.connect(&[protocol::MUX]).await;
+            let bytes = parts.concat();
+            mux.write_all(&frame(0, 1, 1, &bytes)).await.unwrap();
             let echo = request(9, "Test.Echo", b"\x05");
             mux.write_all(&frame(0, 1, 3, &echo)).await.unwrap();
             loop {

@@ -6,7 +6,7 @@ use super::*;
 
 /// Transcripts in which Consul closes a whole connection because of one stream. herald closes only
 /// that stream, so the next one is answered.
-const DEFECTS: [&str; 2] = [
+const CONSUL_BUGS: [&str; 2] = [
     "mode 4: RST from client",
     "mode 4: stream opened and FINed without data (1.8.7 drops the whole connection)",
 ];
@@ -24,21 +24,21 @@ fn transcripts() -> Vec<(String, Vec<(bool, String)>)> {
 }
 
 /// Decodes hex. The recording truncates long payloads and notes their length; those are padded.
-fn octets(hex: &str) -> Vec<u8> {
+fn decode_hex(hex: &str) -> Vec<u8> {
     let (hex, length) = match hex.split_once("...") {
         Some((hex, length)) => (hex, length.trim_end_matches('B').parse().unwrap()),
         None => (hex, hex.len() / 2),
     };
     let digits = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-    let mut octets: Vec<u8> = hex.as_bytes().chunks(2).map(digits).collect();
-    octets.resize(length, b'x');
-    octets
+    let mut bytes: Vec<u8> = hex.as_bytes().chunks(2).map(digits).collect();
+    bytes.resize(length, b'x');
+    bytes
 }
 
 /// Asserts that the received bytes match the recording.
-async fn expect(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
+async fn assert_receives(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
     if !mux {
-        assert_eq!(take(stream, recorded.len()).await, recorded);
+        assert_eq!(read_bytes(stream, recorded.len()).await, recorded);
         return;
     }
     let mut recorded = recorded;
@@ -52,23 +52,23 @@ async fn expect(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
     }
 }
 
-async fn replay(served: &Served, name: &str, steps: &[(bool, String)]) {
-    let mut stream = TcpStream::connect(served.address).await.unwrap();
+async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
+    let mut stream = TcpStream::connect(listener.address).await.unwrap();
     let mux = steps[0].1 == "04";
     for (sent, hex) in steps {
         if *sent {
             // The server may already have closed the connection.
-            let _ = stream.write_all(&octets(hex)).await;
-        } else if DEFECTS.contains(&name) {
+            let _ = stream.write_all(&decode_hex(hex)).await;
+        } else if CONSUL_BUGS.contains(&name) {
         } else if hex.starts_with('<') {
-            let last = rest(&mut stream).await;
+            let last = read_until_closed(&mut stream).await;
             let go_away = last.get(..2) == Some(&[0, 3]) && last.len() == 12;
             assert!(last.is_empty() || go_away, "{name}: {last:?}");
         } else {
-            expect(&mut stream, mux, &octets(hex)).await;
+            assert_receives(&mut stream, mux, &decode_hex(hex)).await;
         }
     }
-    if DEFECTS.contains(&name) {
+    if CONSUL_BUGS.contains(&name) {
         let answer = loop {
             let frame = next_frame(&mut stream).await;
             if frame.2 == 3 {
@@ -81,11 +81,11 @@ async fn replay(served: &Served, name: &str, steps: &[(bool, String)]) {
 }
 
 #[tokio::test]
-async fn recorded_connections_go_as_they_went_with_the_reference() {
-    let served = Served::start(config());
+async fn recorded_connections_behave_as_with_consul() {
+    let listener = TestListener::start(config());
     let all = transcripts();
     assert_eq!(all.len(), 15);
     for (name, steps) in &all {
-        replay(&served, name, steps).await;
+        replay(&listener, name, steps).await;
     }
 }

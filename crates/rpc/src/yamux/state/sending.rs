@@ -2,71 +2,71 @@
 
 use std::task::Waker;
 
-use super::{Control, Output, SHRINK_MIN, State, VecDeque};
+use super::{Control, MIN_SHRINK_CAPACITY, MuxState, Output, VecDeque};
 
 /// Bytes collected for one write.
-const OUTPUT_OCTETS: usize = 65_536;
+const WRITE_BATCH_BYTES: usize = 65_536;
 
-impl State {
+impl MuxState {
     /// Queues a ping, unless the previous one is still unanswered.
-    pub(in crate::yamux) fn ask(&mut self) {
-        if self.asked.is_none() && !self.ended {
-            self.asked = Some(self.token);
-            self.control.push_back(Control::Ask(self.token));
-            self.token = self.token.wrapping_add(1);
+    pub(in crate::yamux) fn ping(&mut self) {
+        if self.pending_ping.is_none() && !self.closed {
+            self.pending_ping = Some(self.next_ping_token);
+            self.control.push_back(Control::Ping(self.next_ping_token));
+            self.next_ping_token = self.next_ping_token.wrapping_add(1);
             self.wakes.wake(&mut self.driver);
         }
     }
 
     /// Records that data arrived, which proves the peer alive as well as a pong would.
-    pub(in crate::yamux) fn hear(&mut self) {
-        self.asked = None;
+    pub(in crate::yamux) fn on_data(&mut self) {
+        self.pending_ping = None;
     }
 
     /// Returns whether a ping is unanswered.
-    pub(in crate::yamux) fn owes_answer(&self) -> bool {
-        self.asked.is_some()
+    pub(in crate::yamux) fn is_awaiting_pong(&self) -> bool {
+        self.pending_ping.is_some()
     }
 
     /// Clears the driver's waker, since the driver is running.
-    pub(in crate::yamux) fn driver_awake(&mut self) {
+    pub(in crate::yamux) fn clear_driver_waker(&mut self) {
         self.driver = None;
     }
 
-    /// Appends pending frames to `out`, up to about [`OUTPUT_OCTETS`]. If there are none, registers
+    /// Appends pending frames to `out`, up to about [`WRITE_BATCH_BYTES`]. If there are none, registers
     /// `driver` to be woken when there are.
-    pub(in crate::yamux) fn fill(&mut self, out: &mut Vec<u8>, driver: &Waker) -> Output {
+    pub(in crate::yamux) fn write_frames(&mut self, out: &mut Vec<u8>, driver: &Waker) -> Output {
         self.driver = None;
         for control in self.control.drain(..) {
             control.write(out);
         }
-        while out.len() < OUTPUT_OCTETS
+        while out.len() < WRITE_BATCH_BYTES
             && let Some(stream) = self.ready.pop_front()
         {
-            self.fill_stream(stream, out);
+            self.write_stream_frames(stream, out);
         }
-        if self.ready.is_empty() && self.ready.capacity() > SHRINK_MIN {
+        if self.ready.is_empty() && self.ready.capacity() > MIN_SHRINK_CAPACITY {
             self.ready = VecDeque::new();
         }
-        if self.control.capacity() > SHRINK_MIN {
+        if self.control.capacity() > MIN_SHRINK_CAPACITY {
             self.control = VecDeque::new();
         }
         if !out.is_empty() {
-            return Output::Some;
+            return Output::Frames;
         }
-        if !self.openers && self.held == 0 {
+        if !self.has_openers && self.handles == 0 {
             return Output::Done;
         }
         self.driver = Some(driver.clone());
-        Output::Nothing
+        Output::Idle
     }
 
-    fn fill_stream(&mut self, stream: u32, out: &mut Vec<u8>) {
+    fn write_stream_frames(&mut self, stream: u32, out: &mut Vec<u8>) {
         let Some(entry) = self.streams.get_mut(&stream) else {
             return;
         };
         entry.queued = false;
-        if entry.fill(stream, out, &mut self.wakes) {
+        if entry.write_frames(stream, out, &mut self.wakes) {
             self.remove(stream);
         } else if entry.has_output() {
             entry.queued = true;

@@ -1,7 +1,7 @@
 //! Tests of a mux through its connection and its streams. Time is paused, and advances whenever all
 //! tasks are idle.
 
-mod holders;
+mod handles;
 mod random;
 mod time;
 mod traffic;
@@ -19,8 +19,8 @@ use herald_base::task::Tasks;
 
 use super::driver::Driver;
 use super::shared::Shared;
-use super::state::{Side, State};
-use super::{MuxEnd, Opener, Settings, Stream};
+use super::state::{MuxState, Side};
+use super::{CloseReason, Opener, Settings, Stream};
 
 const DATA: u8 = 0;
 const UPDATE: u8 = 1;
@@ -33,29 +33,29 @@ const RST: u16 = 8;
 
 fn settings() -> Settings {
     Settings {
-        streams_max: 100,
-        unread_octets_max: 64 << 20,
+        max_streams: 100,
+        max_unread_bytes: 64 << 20,
         overflows: Counter::default(),
         ping_interval: Duration::from_secs(30),
-        answer_timeout: Duration::from_secs(10),
+        peer_timeout: Duration::from_secs(10),
     }
 }
 
 /// Encodes a header.
 fn header(kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8> {
-    let mut octets = vec![0, kind];
-    octets.extend(flags.to_be_bytes());
-    octets.extend(stream.to_be_bytes());
-    octets.extend(length.to_be_bytes());
-    octets
+    let mut bytes = vec![0, kind];
+    bytes.extend(flags.to_be_bytes());
+    bytes.extend(stream.to_be_bytes());
+    bytes.extend(length.to_be_bytes());
+    bytes
 }
 
 /// Encodes a data frame.
 fn data(flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap();
-    let mut octets = header(DATA, flags, stream, length);
-    octets.extend(payload);
-    octets
+    let mut bytes = header(DATA, flags, stream, length);
+    bytes.extend(payload);
+    bytes
 }
 
 /// A received frame.
@@ -90,13 +90,13 @@ impl Frame {
 }
 
 /// Parses a sequence of complete frames.
-fn frames(mut octets: &[u8]) -> Vec<Frame> {
+fn parse_frames(mut bytes: &[u8]) -> Vec<Frame> {
     let mut frames = Vec::new();
-    while !octets.is_empty() {
-        let word = |at: usize| u32::from_be_bytes(octets[at..at + 4].try_into().unwrap());
+    while !bytes.is_empty() {
+        let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap());
         let mut frame = Frame::bare(
-            octets[1],
-            u16::from_be_bytes([octets[2], octets[3]]),
+            bytes[1],
+            u16::from_be_bytes([bytes[2], bytes[3]]),
             word(4),
             word(8),
         );
@@ -104,8 +104,8 @@ fn frames(mut octets: &[u8]) -> Vec<Frame> {
             DATA => 12 + usize::try_from(frame.length).unwrap(),
             _ => 12,
         };
-        frame.payload = octets[12..end].to_vec();
-        octets = &octets[end..];
+        frame.payload = bytes[12..end].to_vec();
+        bytes = &bytes[end..];
         frames.push(frame);
     }
     frames
@@ -115,21 +115,21 @@ fn frames(mut octets: &[u8]) -> Vec<Frame> {
 struct Peer(DuplexStream);
 
 impl Peer {
-    async fn send(&mut self, octets: &[u8]) {
-        self.0.write_all(octets).await.unwrap();
+    async fn send(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).await.unwrap();
     }
 
     /// Reads until the connection is idle. Returns the bytes and whether it was closed.
-    async fn octets(&mut self) -> (Vec<u8>, bool) {
-        let (mut octets, mut part) = (Vec::new(), [0; 4_096]);
+    async fn read_until_idle(&mut self) -> (Vec<u8>, bool) {
+        let (mut bytes, mut part) = (Vec::new(), [0; 4_096]);
         loop {
             // With paused time, this expires as soon as all other tasks are idle.
             let quiet = Duration::from_millis(1);
             match tokio::time::timeout(quiet, self.0.read(&mut part)).await {
-                Err(_) => return (octets, false),
+                Err(_) => return (bytes, false),
                 Ok(read) => match read.unwrap() {
-                    0 => return (octets, true),
-                    length => octets.extend(&part[..length]),
+                    0 => return (bytes, true),
+                    length => bytes.extend(&part[..length]),
                 },
             }
         }
@@ -137,40 +137,40 @@ impl Peer {
 
     /// Reads frames until the connection is idle, and asserts that it is still open.
     async fn frames(&mut self) -> Vec<Frame> {
-        let (octets, closed) = self.octets().await;
+        let (bytes, closed) = self.read_until_idle().await;
         assert!(!closed, "the session has ended");
-        frames(&octets)
+        parse_frames(&bytes)
     }
 
     /// Reads the remaining frames, and asserts that the connection was closed.
     async fn last_frames(&mut self) -> Vec<Frame> {
-        let (octets, closed) = self.octets().await;
+        let (bytes, closed) = self.read_until_idle().await;
         assert!(closed, "the session is still open");
-        frames(&octets)
+        parse_frames(&bytes)
     }
 }
 
 /// An accepting mux and its peer.
-struct Accepting {
+struct AcceptingMux {
     peer: Peer,
     shared: Arc<Shared>,
     opened: mpsc::Receiver<Stream>,
-    end: oneshot::Receiver<MuxEnd>,
+    end: oneshot::Receiver<CloseReason>,
     _tasks: Tasks,
 }
 
-impl Accepting {
+impl AcceptingMux {
     fn start(settings: Settings) -> Self {
-        Self::start_over(settings, 1 << 20)
+        Self::start_with_buffer(settings, 1 << 20)
     }
 
     /// Starts a mux on a connection that buffers the given number of bytes in each direction.
-    fn start_over(settings: Settings, connection_octets: usize) -> Self {
-        let (ours, peers) = duplex(connection_octets);
+    fn start_with_buffer(settings: Settings, connection_bytes: usize) -> Self {
+        let (ours, peers) = duplex(connection_bytes);
         let (sender, opened) = mpsc::channel(10_000);
         let (ended, end) = oneshot::channel();
-        let streams_max = settings.streams_max;
-        let state = settings.bound(State::new(Side::Accepting { streams_max }));
+        let max_streams = settings.max_streams;
+        let state = settings.apply_to(MuxState::new(Side::Accepting { max_streams }));
         let shared = Arc::new(Shared::new(state));
         let mut driver = Driver::new(ours, settings, Arc::clone(&shared));
         let tasks = Tasks::new();
@@ -190,14 +190,14 @@ impl Accepting {
         }
     }
 
-    async fn next(&mut self) -> Stream {
+    async fn accept(&mut self) -> Stream {
         self.opened.recv().await.unwrap()
     }
 
     /// Opens a stream the way Consul agents do.
     async fn open(&mut self, number: u32) -> Stream {
         self.peer.send(&header(UPDATE, SYN, number, 0)).await;
-        let stream = self.next().await;
+        let stream = self.accept().await;
         assert_eq!(
             self.peer.frames().await,
             [Frame::bare(UPDATE, ACK, number, 0)]
@@ -215,13 +215,13 @@ impl Accepting {
 }
 
 /// An opening mux and its peer.
-struct Opening {
+struct OpeningMux {
     peer: Peer,
     opener: Opener,
     _tasks: Tasks,
 }
 
-impl Opening {
+impl OpeningMux {
     fn start() -> Self {
         let (ours, peers) = duplex(1 << 20);
         let tasks = Tasks::new();

@@ -5,14 +5,14 @@ use herald_base::clock;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_answers_pings_stays() {
+async fn mux_stays_open_while_pings_are_answered() {
     let started = clock::now();
-    let mut mux = Accepting::start(settings());
+    let mut mux = AcceptingMux::start(settings());
     let _stream = mux.open(1).await;
     for token in 0..100 {
-        let mut octets = [0; 12];
-        mux.peer.0.read_exact(&mut octets).await.unwrap();
-        assert_eq!(frames(&octets), [Frame::bare(PING, SYN, 0, token)]);
+        let mut bytes = [0; 12];
+        mux.peer.0.read_exact(&mut bytes).await.unwrap();
+        assert_eq!(parse_frames(&bytes), [Frame::bare(PING, SYN, 0, token)]);
         assert_eq!(started.elapsed().as_secs(), 30 * (u64::from(token) + 1));
         // Respond just before the timeout.
         tokio::time::sleep(Duration::from_millis(9_900)).await;
@@ -22,11 +22,11 @@ async fn a_peer_that_answers_pings_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_does_not_answer_a_ping_is_given_up() {
+async fn unanswered_ping_closes_the_mux() {
     // Even a pong with the wrong token keeps the mux open until the next ping.
     for (answer, end_secs) in [(None, 40), (Some(7), 70)] {
         let started = clock::now();
-        let mut mux = Accepting::start(settings());
+        let mut mux = AcceptingMux::start(settings());
         let stream = mux.open(1).await;
         tokio::time::sleep(Duration::from_secs(31)).await;
         assert_eq!(mux.peer.frames().await, [Frame::bare(PING, SYN, 0, 0)]);
@@ -34,53 +34,53 @@ async fn a_peer_that_does_not_answer_a_ping_is_given_up() {
             mux.peer.send(&header(PING, ACK, 0, token)).await;
         }
         let end = mux.end.await.unwrap();
-        assert!(matches!(end, MuxEnd::Silent(_)), "{end}");
+        assert!(matches!(end, CloseReason::Silent(_)), "{end}");
         assert_eq!(started.elapsed().as_secs(), end_secs);
         stream.broken().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_ping_has_its_own_time_to_be_answered() {
+async fn each_ping_has_its_own_timeout() {
     let settings = Settings {
         ping_interval: Duration::from_secs(4),
         ..settings()
     };
     let started = clock::now();
-    let mut mux = Accepting::start(settings);
-    let mut octets = [0; 12];
-    mux.peer.0.read_exact(&mut octets).await.unwrap();
+    let mut mux = AcceptingMux::start(settings);
+    let mut bytes = [0; 12];
+    mux.peer.0.read_exact(&mut bytes).await.unwrap();
     mux.peer.send(&header(PING, ACK, 0, 0)).await;
-    mux.peer.0.read_exact(&mut octets).await.unwrap();
+    mux.peer.0.read_exact(&mut bytes).await.unwrap();
     // This ping was sent at 8 s. The one at 4 s has been answered.
     tokio::time::sleep(Duration::from_secs(9)).await;
     mux.peer.send(&header(PING, ACK, 0, 1)).await;
     // No ping is sent while one is outstanding, so the next comes at 20 s.
-    mux.peer.0.read_exact(&mut octets).await.unwrap();
-    assert_eq!(frames(&octets), [Frame::bare(PING, SYN, 0, 2)]);
+    mux.peer.0.read_exact(&mut bytes).await.unwrap();
+    assert_eq!(parse_frames(&bytes), [Frame::bare(PING, SYN, 0, 2)]);
     assert_eq!(started.elapsed().as_secs(), 20);
     assert!(mux.end.try_recv().is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_takes_no_octets_is_given_up() {
+async fn blocked_write_times_out() {
     let started = clock::now();
-    let mut mux = Accepting::start_over(settings(), 1_024);
+    let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
     let mut stream = mux.open(1).await;
     stream.write_all(&[1; 10_000]).await.unwrap();
     let end = mux.end.await.unwrap();
-    assert!(matches!(end, MuxEnd::Silent(_)), "{end}");
+    assert!(matches!(end, CloseReason::Silent(_)), "{end}");
     assert_eq!(started.elapsed().as_secs(), 10);
     stream.write_all(&[1]).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_peer_is_not_a_silent_one() {
+async fn slow_reader_does_not_time_out() {
     let settings = Settings {
         ping_interval: Duration::from_secs(3_600),
         ..settings()
     };
-    let mut mux = Accepting::start_over(settings, 1_024);
+    let mut mux = AcceptingMux::start_with_buffer(settings, 1_024);
     let mut stream = mux.open(1).await;
     stream.write_all(&[1; 10_000]).await.unwrap();
     let (mut received, mut part) = (0, [0; 1_024]);
@@ -92,28 +92,28 @@ async fn a_slow_peer_is_not_a_silent_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_stalls_does_not_hold_up_reading() {
-    let mut mux = Accepting::start_over(settings(), 1_024);
+async fn blocked_write_does_not_block_reading() {
+    let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
     let mut writing = mux.open(1).await;
     let mut reading = mux.open(3).await;
     writing.write_all(&[1; 10_000]).await.unwrap();
     // The peer does not read, but its data is still received.
     for round in 0..100_u8 {
         mux.peer.send(&data(0, 3, &[round; 500])).await;
-        let mut octets = [0; 500];
-        reading.read_exact(&mut octets).await.unwrap();
-        assert_eq!(octets, [round; 500]);
+        let mut bytes = [0; 500];
+        reading.read_exact(&mut bytes).await.unwrap();
+        assert_eq!(bytes, [round; 500]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_is_heard_need_not_answer_pings() {
-    let mut mux = Accepting::start(settings());
+async fn peer_that_sends_data_need_not_answer_pings() {
+    let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
     for _ in 0..60 {
         mux.peer.send(&data(0, 1, b"busy")).await;
-        let mut octets = [0; 4];
-        stream.read_exact(&mut octets).await.unwrap();
+        let mut bytes = [0; 4];
+        stream.read_exact(&mut bytes).await.unwrap();
         tokio::time::sleep(Duration::from_secs(9)).await;
     }
     assert!(mux.end.try_recv().is_err());
@@ -121,7 +121,7 @@ async fn a_peer_that_is_heard_need_not_answer_pings() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_pings_is_not_pinged() {
-    let mut mux = Accepting::start(settings());
+    let mut mux = AcceptingMux::start(settings());
     for token in 0..10 {
         tokio::time::sleep(Duration::from_secs(25)).await;
         mux.peer.send(&header(PING, SYN, 0, token)).await;

@@ -15,14 +15,14 @@ struct Pair {
 }
 
 impl Pair {
-    fn start(connection_octets: usize) -> Self {
-        let (near, far) = duplex(connection_octets);
+    fn start(connection_bytes: usize) -> Self {
+        let (near, far) = duplex(connection_bytes);
         let tasks = Tasks::new();
         let (sender, opened) = mpsc::channel(1_000);
         tasks.spawn(async move {
             let accept = move |stream| sender.try_send(stream).unwrap();
             let settings = Settings {
-                streams_max: 1_000,
+                max_streams: 1_000,
                 ..settings()
             };
             let _ = serve(far, settings, accept).await;
@@ -45,15 +45,15 @@ impl Pair {
 }
 
 /// Returns test data that varies with the seed and the position.
-fn octets(seed: usize, length: usize) -> Vec<u8> {
+fn test_data(seed: usize, length: usize) -> Vec<u8> {
     (0..length)
         .map(|at| u8::try_from((at * 31 + at / 251 + seed * 17) % 256).unwrap())
         .collect()
 }
 
 /// Writes the data in pieces, then shuts down.
-async fn write_all(mut half: WriteHalf<Stream>, octets: Vec<u8>, piece: usize) {
-    for piece in octets.chunks(piece) {
+async fn write_all(mut half: WriteHalf<Stream>, bytes: Vec<u8>, piece: usize) {
+    for piece in bytes.chunks(piece) {
         half.write_all(piece).await.unwrap();
     }
     half.shutdown().await.unwrap();
@@ -61,19 +61,19 @@ async fn write_all(mut half: WriteHalf<Stream>, octets: Vec<u8>, piece: usize) {
 
 /// Reads to the end, in pieces.
 async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
-    let (mut octets, mut part) = (Vec::new(), vec![0; piece]);
+    let (mut bytes, mut part) = (Vec::new(), vec![0; piece]);
     loop {
         match half.read(&mut part).await.unwrap() {
-            0 => return octets,
-            length => octets.extend(&part[..length]),
+            0 => return bytes,
+            length => bytes.extend(&part[..length]),
         }
     }
 }
 
 /// Sends data both ways on one stream per length, concurrently, alongside `unread` streams that
 /// nobody reads.
-async fn exchange(connection_octets: usize, lengths: &[usize], piece: usize, unread: usize) {
-    let mut pair = Pair::start(connection_octets);
+async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unread: usize) {
+    let mut pair = Pair::start(connection_bytes);
     let mut kept = Vec::new();
     for _ in 0..unread {
         let (mut near, far) = pair.open().await;
@@ -89,7 +89,7 @@ async fn exchange(connection_octets: usize, lengths: &[usize], piece: usize, unr
         for (stream, seed) in [(near, 2 * seed), (far, 2 * seed + 1)] {
             let (read, write) = split(stream);
             pair.tasks
-                .spawn(write_all(write, octets(seed, *length), piece));
+                .spawn(write_all(write, test_data(seed, *length), piece));
             let (result, reader) = oneshot::channel();
             pair.tasks.spawn(async move {
                 let _ = result.send(read_all(read, piece).await);
@@ -100,7 +100,7 @@ async fn exchange(connection_octets: usize, lengths: &[usize], piece: usize, unr
     }
     for (seed, length, reader) in readers {
         assert!(
-            reader.await.unwrap() == octets(seed, length),
+            reader.await.unwrap() == test_data(seed, length),
             "{seed} {length}"
         );
     }
@@ -109,30 +109,30 @@ async fn exchange(connection_octets: usize, lengths: &[usize], piece: usize, unr
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn all_octets_arrive_in_their_order(
-        connection_octets in 1_usize..40_000,
+    fn all_bytes_arrive_in_order(
+        connection_bytes in 1_usize..40_000,
         lengths in prop::collection::vec(0_usize..40_000, 1..12),
         piece in 1_usize..30_000,
     ) {
         // Limit the length when pieces are tiny, or the test would be slow.
-        let slow = connection_octets.min(piece) < 64;
+        let slow = connection_bytes.min(piece) < 64;
         let limit = if slow { 400 } else { 40_000 };
         let lengths: Vec<usize> = lengths.into_iter().map(|length| length.min(limit)).collect();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
             .unwrap();
-        runtime.block_on(exchange(connection_octets, &lengths, piece, 0));
+        runtime.block_on(exchange(connection_bytes, &lengths, piece, 0));
     }
 }
 
 #[tokio::test]
-async fn streams_that_nobody_reads_hold_nobody_up() {
+async fn unread_streams_do_not_block_others() {
     exchange(10_000, &[1_000_000, 500_000, 0, 1], 16_384, 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn muxes_work_from_many_threads_at_once() {
+async fn muxes_work_across_threads() {
     exchange(10_000, &[50_000; 100], 3_000, 3).await;
 }
 

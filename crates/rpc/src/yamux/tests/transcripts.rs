@@ -7,7 +7,7 @@ use std::path::Path;
 use super::*;
 
 /// Responses, keyed by request.
-type Answers = BTreeMap<Vec<u8>, Vec<u8>>;
+type Responses = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// One recorded connection. `>` marks bytes sent to the server, and `<` bytes or events from it.
 #[derive(serde::Deserialize)]
@@ -21,33 +21,35 @@ impl Transcript {
     fn parts(&self, direction: &str) -> Vec<Vec<u8>> {
         let parts = self.transcript.iter();
         parts
-            .filter(|(of, text)| of == direction && text != "04" && !text.starts_with('<'))
-            .map(|(_, text)| octets(text))
+            .filter(|(first_payload, text)| {
+                first_payload == direction && text != "04" && !text.starts_with('<')
+            })
+            .map(|(_, text)| decode_hex(text))
             .collect()
     }
 
-    fn octets(&self, direction: &str) -> Vec<u8> {
+    fn bytes(&self, direction: &str) -> Vec<u8> {
         self.parts(direction).concat()
     }
 
-    fn ends(&self) -> bool {
+    fn is_closed_by_server(&self) -> bool {
         let mut parts = self.transcript.iter();
         parts.any(|(_, text)| text.starts_with('<'))
     }
 }
 
 /// Decodes hex. A truncated chunk ends with its original length, and is padded to it.
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     let (text, length) = match text.split_once("...") {
         Some((text, length)) => (text, length.trim_end_matches('B').parse().unwrap()),
         None => (text, 0),
     };
-    let mut octets = data_encoding::HEXLOWER.decode(text.as_bytes()).unwrap();
-    octets.resize(octets.len().max(length), b'x');
-    octets
+    let mut bytes = data_encoding::HEXLOWER.decode(text.as_bytes()).unwrap();
+    bytes.resize(bytes.len().max(length), b'x');
+    bytes
 }
 
-fn muxes() -> Vec<Transcript> {
+fn mux_transcripts() -> Vec<Transcript> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc/transport.json");
     let all: Vec<Transcript> =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -70,38 +72,40 @@ fn payloads(frames: &[Frame]) -> BTreeMap<u32, Vec<u8>> {
 }
 
 /// Returns Consul's response to each recorded request.
-fn answers(muxes: &[Transcript]) -> Answers {
-    let mut answers = Answers::new();
-    for mux in muxes.iter().filter(|mux| !mux.ends()) {
-        let requests = frames(&mux.octets(">"));
-        let asked = requests.iter().filter(|frame| frame.flags & SYN != 0);
-        let replies = frames(&mux.octets("<"));
-        for stream in asked.map(|frame| frame.stream) {
-            let of = |all: &[Frame]| {
+fn recorded_responses(muxes: &[Transcript]) -> Responses {
+    let mut responses = Responses::new();
+    for mux in muxes.iter().filter(|mux| !mux.is_closed_by_server()) {
+        let requests = parse_frames(&mux.bytes(">"));
+        let opening = requests.iter().filter(|frame| frame.flags & SYN != 0);
+        let replies = parse_frames(&mux.bytes("<"));
+        for stream in opening.map(|frame| frame.stream) {
+            let first_payload = |all: &[Frame]| {
                 let first = all
                     .iter()
                     .find(|frame| frame.stream == stream && frame.kind == DATA);
                 first.map(|frame| frame.payload.clone())
             };
-            if let (Some(request), Some(reply)) = (of(&requests), of(&replies)) {
-                answers.insert(request, reply);
+            if let (Some(request), Some(reply)) =
+                (first_payload(&requests), first_payload(&replies))
+            {
+                responses.insert(request, reply);
             }
         }
     }
-    assert_eq!(answers.len(), 2, "a call, and one of an unknown method");
-    answers
+    assert_eq!(responses.len(), 2, "a call, and one of an unknown method");
+    responses
 }
 
 /// Responds to the requests on one stream as Consul did.
-async fn answer(mut stream: Stream, answers: Answers) {
+async fn serve_stream(mut stream: Stream, responses: Responses) {
     let mut request = Vec::new();
-    while let Ok(octet) = stream.read_u8().await {
-        request.push(octet);
+    while let Ok(byte) = stream.read_u8().await {
+        request.push(byte);
         // No request starts with this byte. It selects an unsupported protocol.
         if request == [6] {
             break;
         }
-        if let Some(reply) = answers.get(&request) {
+        if let Some(reply) = responses.get(&request) {
             stream.write_all(reply).await.unwrap();
             if String::from_utf8_lossy(reply).contains("can't find") {
                 break;
@@ -115,14 +119,18 @@ async fn answer(mut stream: Stream, answers: Answers) {
 
 /// Replays a connection in pieces of at most `length` bytes. Returns the frames received and
 /// whether the mux closed.
-async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (Vec<Frame>, bool) {
-    let mut mux = Accepting::start(settings());
+async fn replay(
+    transcript: &Transcript,
+    responses: &Responses,
+    length: usize,
+) -> (Vec<Frame>, bool) {
+    let mut mux = AcceptingMux::start(settings());
     let tasks = Tasks::new();
     let mut opened = std::mem::replace(&mut mux.opened, mpsc::channel(1).1);
-    let (answers, spawner) = (answers.clone(), tasks.clone());
+    let (responses, spawner) = (responses.clone(), tasks.clone());
     tasks.spawn(async move {
         while let Some(stream) = opened.recv().await {
-            spawner.spawn(answer(stream, answers.clone()));
+            spawner.spawn(serve_stream(stream, responses.clone()));
         }
     });
     let (mut received, mut closed) = (Vec::new(), false);
@@ -133,31 +141,36 @@ async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (V
         }
         // Wait until idle between pieces, so that responses keep their order.
         if length > 1 {
-            let (more, end) = mux.peer.octets().await;
+            let (more, end) = mux.peer.read_until_idle().await;
             received.extend(more);
             closed |= end;
         }
     }
-    let (more, end) = mux.peer.octets().await;
+    let (more, end) = mux.peer.read_until_idle().await;
     received.extend(more);
-    (frames(&received), closed || end)
+    (parse_frames(&received), closed || end)
 }
 
 /// Returns `frames` without plain acknowledgements.
-fn told(frames: &[Frame]) -> Vec<Frame> {
-    let taken = |frame: &&Frame| frame.kind == UPDATE && frame.flags == ACK && frame.length == 0;
-    frames.iter().filter(|f| !taken(f)).cloned().collect()
+fn without_acks(frames: &[Frame]) -> Vec<Frame> {
+    let is_ack = |frame: &&Frame| frame.kind == UPDATE && frame.flags == ACK && frame.length == 0;
+    frames.iter().filter(|f| !is_ack(f)).cloned().collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn muxes_are_answered_as_the_reference_answers_them() {
-    let muxes = muxes();
-    let answers = answers(&muxes);
-    for transcript in muxes.iter().filter(|mux| !mux.ends()) {
+async fn responses_match_consuls() {
+    let muxes = mux_transcripts();
+    let responses = recorded_responses(&muxes);
+    for transcript in muxes.iter().filter(|mux| !mux.is_closed_by_server()) {
         for length in [7, 24, 1 << 20] {
-            let (received, closed) = replay(transcript, &answers, length).await;
-            let recorded = frames(&transcript.octets("<"));
-            assert_eq!(told(&received), told(&recorded), "{}", transcript.name);
+            let (received, closed) = replay(transcript, &responses, length).await;
+            let recorded = parse_frames(&transcript.bytes("<"));
+            assert_eq!(
+                without_acks(&received),
+                without_acks(&recorded),
+                "{}",
+                transcript.name
+            );
             assert_eq!(payloads(&received), payloads(&recorded));
             assert!(!closed, "{}", transcript.name);
         }
@@ -165,9 +178,9 @@ async fn muxes_are_answered_as_the_reference_answers_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_reference_takes_as_a_violation_is_one() {
-    let muxes = muxes();
-    let answers = answers(&muxes);
+async fn protocol_violations_match_consuls() {
+    let muxes = mux_transcripts();
+    let responses = recorded_responses(&muxes);
     let mut seen = 0;
     for transcript in &muxes {
         let violates = ["bad yamux", "bad frame", "duplicate SYN", "data over"];
@@ -176,7 +189,7 @@ async fn what_the_reference_takes_as_a_violation_is_one() {
         }
         seen += 1;
         for length in [1, 24, 1 << 20] {
-            let (received, closed) = replay(transcript, &answers, length).await;
+            let (received, closed) = replay(transcript, &responses, length).await;
             assert!(closed, "{}", transcript.name);
             let last = received.last().unwrap();
             assert_eq!(*last, Frame::bare(GO_AWAY, 0, 0, 1), "{}", transcript.name);
@@ -186,10 +199,10 @@ async fn what_the_reference_takes_as_a_violation_is_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_without_octets_do_not_harm_the_others() {
+async fn empty_streams_do_not_affect_others() {
     // Consul closes the mux in these cases.
-    let muxes = muxes();
-    let answers = answers(&muxes);
+    let muxes = mux_transcripts();
+    let responses = recorded_responses(&muxes);
     let mut seen = 0;
     for transcript in &muxes {
         if !["RST from", "FINed without"]
@@ -200,10 +213,10 @@ async fn streams_without_octets_do_not_harm_the_others() {
         }
         seen += 1;
         for length in [1, 24, 1 << 20] {
-            let (received, closed) = replay(transcript, &answers, length).await;
+            let (received, closed) = replay(transcript, &responses, length).await;
             assert!(!closed, "{}", transcript.name);
-            let request = frames(&transcript.octets(">")).pop().unwrap();
-            assert_eq!(payloads(&received)[&3], answers[&request.payload]);
+            let request = parse_frames(&transcript.bytes(">")).pop().unwrap();
+            assert_eq!(payloads(&received)[&3], responses[&request.payload]);
         }
     }
     assert_eq!(seen, 2);

@@ -8,8 +8,8 @@ fn window() -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_window_of_octets_is_kept_and_one_more_ends_the_mux() {
-    let mut mux = Accepting::start(settings());
+async fn exceeding_the_window_closes_the_mux() {
+    let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
     mux.peer.send(&data(0, 1, &vec![7; window()])).await;
     assert_eq!(mux.peer.frames().await, []);
@@ -18,17 +18,17 @@ async fn a_window_of_octets_is_kept_and_one_more_ends_the_mux() {
         mux.peer.last_frames().await,
         [Frame::bare(GO_AWAY, 0, 0, 1)]
     );
-    assert!(matches!(mux.end.await.unwrap(), MuxEnd::Protocol(_)));
+    assert!(matches!(mux.end.await.unwrap(), CloseReason::Protocol(_)));
     // Data received earlier can still be read.
-    let mut octets = vec![0; window()];
-    stream.read_exact(&mut octets).await.unwrap();
-    assert_eq!(octets, vec![7; window()]);
+    let mut bytes = vec![0; window()];
+    stream.read_exact(&mut bytes).await.unwrap();
+    assert_eq!(bytes, vec![7; window()]);
     stream.read_u8().await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
 async fn stream_zero_cannot_be_opened() {
-    let mut mux = Accepting::start(settings());
+    let mut mux = AcceptingMux::start(settings());
     mux.peer.send(&header(UPDATE, SYN, 0, 0)).await;
     assert_eq!(
         mux.peer.last_frames().await,
@@ -37,8 +37,8 @@ async fn stream_zero_cannot_be_opened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_window_beyond_all_numbers_resets_its_stream_alone() {
-    let mut mux = Accepting::start(settings());
+async fn window_overflow_resets_only_its_stream() {
+    let mut mux = AcceptingMux::start(settings());
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
     mux.peer.send(&header(UPDATE, 0, 1, u32::MAX)).await;
@@ -51,9 +51,9 @@ async fn a_window_beyond_all_numbers_resets_its_stream_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_may_be_opened_with_a_larger_window() {
-    let mut mux = Accepting::start(settings());
+    let mut mux = AcceptingMux::start(settings());
     mux.peer.send(&header(UPDATE, SYN, 1, 10)).await;
-    let mut stream = mux.next().await;
+    let mut stream = mux.accept().await;
     stream.write_all(&vec![1; window()]).await.unwrap();
     stream.write_all(&[2; 11]).await.unwrap();
     let received = mux.peer.frames().await;
@@ -62,8 +62,8 @@ async fn a_stream_may_be_opened_with_a_larger_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn octets_of_no_stream_are_thrown_away_as_they_come() {
-    let mut mux = Accepting::start(settings());
+async fn data_for_unknown_streams_is_discarded_unbuffered() {
+    let mut mux = AcceptingMux::start(settings());
     // 5 MB are announced, and no memory is reserved for them.
     mux.peer.send(&header(DATA, 0, 99, 5_000_000)).await;
     for _ in 0..500 {
@@ -74,12 +74,12 @@ async fn octets_of_no_stream_are_thrown_away_as_they_come() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_stream_too_many_is_reset_and_there_is_room_again_later() {
+async fn stream_over_the_limit_is_reset_until_another_closes() {
     let settings = Settings {
-        streams_max: 2,
+        max_streams: 2,
         ..settings()
     };
-    let mut mux = Accepting::start(settings);
+    let mut mux = AcceptingMux::start(settings);
     let first = mux.open(1).await;
     let mut second = mux.open(3).await;
     mux.peer.send(&data(SYN, 5, b"request")).await;
@@ -93,75 +93,78 @@ async fn one_stream_too_many_is_reset_and_there_is_room_again_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_only_accepts_cannot_open_streams() {
-    let mut mux = Opening::start();
+async fn accepting_side_cannot_open_streams() {
+    let mut mux = OpeningMux::start();
     mux.peer.send(&data(SYN, 2, b"request")).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 2, 0)]);
     assert!(!mux.opener.is_closed());
 }
 
 /// Floods the mux without ever reading. Returns the bytes that it accepted and why it closed.
-async fn flood(mux: &mut Accepting, mut make: impl FnMut(u32) -> Vec<u8>) -> (usize, MuxEnd) {
+async fn flood(
+    mux: &mut AcceptingMux,
+    mut make: impl FnMut(u32) -> Vec<u8>,
+) -> (usize, CloseReason) {
     let mut taken = 0;
     for round in 0..100_000 {
-        let octets = make(round);
-        let write = mux.peer.0.write_all(&octets);
+        let bytes = make(round);
+        let write = mux.peer.0.write_all(&bytes);
         match tokio::time::timeout(Duration::from_secs(1), write).await {
             Ok(written) => written.unwrap(),
             Err(_) => break,
         }
-        taken += octets.len();
+        taken += bytes.len();
     }
     (taken, (&mut mux.end).await.unwrap())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_pings_and_never_listens_is_not_read_on_and_given_up() {
-    let mut mux = Accepting::start_over(settings(), 1_024);
+async fn ping_flood_pauses_reading_and_times_out() {
+    let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
     let (taken, end) = flood(&mut mux, |round| header(PING, SYN, 0, round)).await;
     assert!(taken < 64 * 1_024, "{taken}");
     assert!(mux.memory() < 64 * 1_024);
-    assert!(matches!(end, MuxEnd::Silent(_)), "{end}");
+    assert!(matches!(end, CloseReason::Silent(_)), "{end}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_opens_streams_and_never_listens_is_not_read_on_and_given_up() {
-    let mut mux = Accepting::start_over(settings(), 1_024);
+async fn syn_flood_pauses_reading_and_times_out() {
+    let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
     let open = |round| header(UPDATE, SYN, 2 * round + 1, 0);
     let (taken, end) = flood(&mut mux, open).await;
     assert!(taken < 64 * 1_024, "{taken}");
     assert!(mux.streams() <= 100);
-    assert!(matches!(end, MuxEnd::Silent(_)), "{end}");
+    assert!(matches!(end, CloseReason::Silent(_)), "{end}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_opened_and_reset_in_turn_do_not_pile_up() {
-    let mut mux = Accepting::start_over(settings(), 1_024);
+async fn opened_and_reset_streams_do_not_accumulate() {
+    let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
     // Drop every stream as soon as it is accepted.
     mux.opened.close();
     for round in 0..10_000 {
         let number = 2 * round + 1;
-        let mut octets = header(UPDATE, SYN, number, 0);
-        octets.extend(header(UPDATE, RST, number, 0));
-        mux.peer.send(&octets).await;
+        let mut bytes = header(UPDATE, SYN, number, 0);
+        bytes.extend(header(UPDATE, RST, number, 0));
+        mux.peer.send(&bytes).await;
         assert!(mux.streams() <= 100);
         assert!(mux.memory() < 64 * 1_024);
-        let _ = mux.peer.octets().await;
+        let _ = mux.peer.read_until_idle().await;
     }
     assert_eq!(mux.peer.frames().await, []);
     assert_eq!(mux.streams(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_number_used_over_and_over_does_not_pile_up() {
+async fn reused_stream_id_does_not_accumulate_state() {
     // No output is ever written, while the same stream is opened and reset repeatedly.
-    let mut state = State::new(Side::Accepting { streams_max: 10 });
-    let mut receiver = crate::yamux::receive::Receiver::new();
+    let mut state = MuxState::new(Side::Accepting { max_streams: 10 });
+    let mut receiver = crate::yamux::receive::FrameParser::new();
     let mut opened = Vec::new();
     for _ in 0..10_000 {
-        let mut octets = header(UPDATE, SYN, 1, 0);
-        octets.extend(header(UPDATE, RST, 1, 0));
-        receiver.feed(&octets, &mut state, &mut opened).unwrap();
+        let mut bytes = header(UPDATE, SYN, 1, 0);
+        bytes.extend(header(UPDATE, RST, 1, 0));
+        receiver.feed(&bytes, &mut state, &mut opened).unwrap();
         for number in opened.drain(..) {
             state.release(number);
         }
@@ -171,13 +174,13 @@ async fn a_number_used_over_and_over_does_not_pile_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn octets_that_nobody_reads_are_bounded_over_all_streams() {
+async fn unread_bytes_are_bounded_across_streams() {
     let settings = Settings {
-        unread_octets_max: 100_000,
+        max_unread_bytes: 100_000,
         ..settings()
     };
     let overflows = settings.overflows.clone();
-    let mut mux = Accepting::start(settings);
+    let mut mux = AcceptingMux::start(settings);
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
     mux.peer.send(&data(0, 1, &vec![1; 60_000])).await;
@@ -190,15 +193,15 @@ async fn octets_that_nobody_reads_are_bounded_over_all_streams() {
     assert_eq!(overflows.get(), 1);
     // The other stream continues, and can use the freed capacity.
     mux.peer.send(&data(0, 1, &vec![1; 40_000])).await;
-    let mut octets = vec![0; 100_000];
-    first.read_exact(&mut octets).await.unwrap();
-    assert!(octets.iter().all(|octet| *octet == 1));
+    let mut bytes = vec![0; 100_000];
+    first.read_exact(&mut bytes).await.unwrap();
+    assert!(bytes.iter().all(|byte| *byte == 1));
     assert_eq!(mux.shared.with(|state| state.unread()), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn octets_that_the_peer_does_not_take_are_few_for_each_of_many_streams() {
-    let mut mux = Accepting::start(settings());
+async fn unsent_bytes_are_bounded_across_streams() {
+    let mut mux = AcceptingMux::start(settings());
     let mut streams = Vec::new();
     for number in (1..200).step_by(2) {
         let mut stream = mux.open(number).await;

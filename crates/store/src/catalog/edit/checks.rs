@@ -4,29 +4,29 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use herald_types::{Check, CheckId, NodeName, Rest, Status};
+use herald_types::{Check, CheckId, NodeName, PassthroughFields, Status};
 
-use super::{Broken, Edit, Touch};
+use super::{Affects, Editor, InvariantViolation};
 use crate::catalog::instance::{CheckEntry, CheckSummary, Instance, is_same_check};
 use crate::catalog::keyed::{ByCheckId, ById};
-use crate::catalog::pace::Pace;
 use crate::catalog::state::NodeEntry;
 use crate::catalog::transition::{Transition, Versions};
+use crate::catalog::yielder::Yielder;
 
 /// An instance before and after a change.
-type Exchange = (Arc<Instance>, Arc<Instance>);
+type InstanceChange = (Arc<Instance>, Arc<Instance>);
 
-impl Edit<'_> {
+impl Editor<'_> {
     /// Adds a check, or replaces the one with its ID unless they are equal. Its service must exist.
     pub(in crate::catalog) fn put_check(
         &mut self,
         node: &NodeName,
         mut check: Check,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let entry = self.node(node)?;
         if let Some(service) = &mut check.service_id {
             let instance = entry.instance(service);
-            let instance = instance.ok_or(Broken("a check without its service"))?;
+            let instance = instance.ok_or(InvariantViolation("a check without its service"))?;
             // IDs compare case-insensitively, so adopt the spelling that is already stored.
             *service = instance.service.id.clone();
         }
@@ -38,9 +38,9 @@ impl Edit<'_> {
             }
         }
         // An agent's checks tend to have the same passthrough fields, so share them.
-        let neighbour = old.as_ref().or_else(|| entry.checks().next());
-        let known = neighbour.and_then(|neighbour| neighbour.check.rest.as_ref());
-        Rest::share(&mut check.rest, known);
+        let sibling = old.as_ref().or_else(|| entry.checks().next());
+        let known = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
+        PassthroughFields::share(&mut check.passthrough, known);
         let unchanged = old.as_ref().filter(|old| old.check.status == check.status);
         let new = Arc::new(CheckEntry {
             since: unchanged.map_or(self.changes.time, |old| old.since),
@@ -56,7 +56,7 @@ impl Edit<'_> {
         &mut self,
         node: &NodeName,
         id: &CheckId,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         match self.node(node)?.check(id).cloned() {
             Some(old) => self.replace_check(node, Some(&old), None),
             None => Ok(()),
@@ -70,22 +70,22 @@ impl Edit<'_> {
         node: &NodeName,
         old: Option<&Arc<CheckEntry>>,
         new: Option<&Arc<CheckEntry>>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let index = self.index;
         for (check, added) in [(old, false), (new, true)] {
             if let Some(check) = check {
-                self.state.tally.count_check(check, added);
+                self.state.totals.count_check(check, added);
             }
         }
         // Sessions that depend on the check are invalidated when it turns critical or is removed.
         if let Some(old) = old
             && new.is_none_or(|new| new.check.status == Status::Critical)
         {
-            self.lose_check(node, &old.check.id);
+            self.emit_check_lost(node, &old.check.id);
         }
         if old.map(|it| it.check.status) != new.map(|it| it.check.status) {
             let (entry, versions) = (self.node(node)?, Versions::new(old, new));
-            let owner = versions.newest().and_then(|check| entry.owner_of(check));
+            let owner = versions.latest().and_then(|check| entry.owner_of(check));
             let owner = owner.map(|instance| Arc::clone(&instance.service));
             self.record(Transition::Check(entry.node.name.clone(), owner, versions));
         }
@@ -98,7 +98,7 @@ impl Edit<'_> {
         let instances = entry.replace_in_instances(old, new)?;
         self.touch_check_keys(node);
         for (old, new) in instances {
-            self.exchange(Some(&old), Some(&new), Touch::CHECKS)?;
+            self.replace_in_service(Some(&old), Some(&new), Affects::CHECKS)?;
         }
         if own_old.is_some() || own_new.is_some() {
             self.own_checks_changed(node)?;
@@ -107,18 +107,19 @@ impl Edit<'_> {
     }
 
     /// Updates the health of all instances on a node after one of its own checks changed.
-    fn own_checks_changed(&mut self, node: &NodeName) -> Result<(), Broken> {
+    fn own_checks_changed(&mut self, node: &NodeName) -> Result<(), InvariantViolation> {
         let entry = self.node_mut(node)?;
-        let standing = CheckSummary::of(entry.own_checks.iter().map(|ByCheckId(check)| check));
-        let seen_by_dns = entry.standing != standing;
-        entry.standing = standing;
-        let hosted: Vec<_> = entry.instances().cloned().collect();
-        let mut pace = Pace::default();
-        for instance in hosted {
-            pace.step();
-            self.touch_service(&instance.service.name, Touch::HEALTH)?;
+        let summary =
+            CheckSummary::from_checks(entry.own_checks.iter().map(|ByCheckId(check)| check));
+        let seen_by_dns = entry.check_summary != summary;
+        entry.check_summary = summary;
+        let node_instances: Vec<_> = entry.instances().cloned().collect();
+        let mut yielder = Yielder::default();
+        for instance in node_instances {
+            yielder.step();
+            self.touch_service(&instance.service.name, Affects::HEALTH)?;
             if seen_by_dns {
-                self.mark(&instance);
+                self.mark_dirty(&instance);
             }
         }
         Ok(())
@@ -132,16 +133,17 @@ impl NodeEntry {
         &mut self,
         old: Option<&Arc<CheckEntry>>,
         new: Option<&Arc<CheckEntry>>,
-    ) -> Result<Vec<Exchange>, Broken> {
+    ) -> Result<Vec<InstanceChange>, InvariantViolation> {
         let service = |check: &Arc<CheckEntry>| check.check.service_id.clone();
-        let (left, joined) = (old.and_then(service), new.and_then(service));
-        let left = left.filter(|left| joined.as_ref() != Some(left));
-        let lost = left.map(|id| (id, None));
-        let gained = joined.map(|id| (id, new));
+        let (old_service, new_service) = (old.and_then(service), new.and_then(service));
+        let old_service =
+            old_service.filter(|old_service| new_service.as_ref() != Some(old_service));
+        let lost = old_service.map(|id| (id, None));
+        let gained = new_service.map(|id| (id, new));
         let mut replaced = Vec::with_capacity(1);
         for (id, new) in lost.into_iter().chain(gained) {
             let before = self.instance(&id).cloned();
-            let before = before.ok_or(Broken("a check without its service"))?;
+            let before = before.ok_or(InvariantViolation("a check without its service"))?;
             let after = with_check(&before, old, new);
             self.instances.insert(ById(Arc::clone(&after)));
             replaced.push((before, after));
@@ -168,10 +170,10 @@ fn with_check(
     old: Option<&Arc<CheckEntry>>,
     new: Option<&Arc<CheckEntry>>,
 ) -> Arc<Instance> {
-    let kept = instance.checks.iter();
-    let kept = kept.filter(|check| old.is_none_or(|old| old.check.id != check.check.id));
-    let mut checks: Vec<_> = kept.chain(new).cloned().collect();
-    checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
+    let others = instance.checks.iter();
+    let others = others.filter(|check| old.is_none_or(|old| old.check.id != check.check.id));
+    let mut checks: Vec<_> = others.chain(new).cloned().collect();
+    checks.sort_unstable_by(|old_service, right| old_service.check.id.cmp(&right.check.id));
     Arc::new(Instance {
         checks: checks.into(),
         ..instance.clone()

@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use herald_types::{Check, NodeName, Service, ServiceId};
 
-use super::{Broken, Edit, Touch};
-use crate::catalog::instance::{CheckEntry, Instance, distinct, is_same_service};
-use crate::catalog::keyed::{AddressEntry, ByCheckId, ById, ByOwner};
+use super::{Affects, Editor, InvariantViolation};
+use crate::catalog::instance::{CheckEntry, Instance, distinct_tags, is_same_service};
+use crate::catalog::keyed::{AddressEntry, ByCheckId, ById, ByNodeAndId};
 use crate::catalog::keys::WatchKey;
 use crate::catalog::state::ServiceEntry;
 use crate::catalog::transition::{Transition, Versions};
 
-impl Edit<'_> {
+impl Editor<'_> {
     /// Adds an instance, or replaces the one with its ID unless they are equal. Existing checks are
     /// retained.
     pub(in crate::catalog) fn put_instance(
         &mut self,
         node: &NodeName,
         mut service: Service,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let entry = self.node(node)?;
         let old = entry.instance(&service.id).cloned();
         if let Some(old) = &old
@@ -28,33 +28,33 @@ impl Edit<'_> {
         }
         let name = entry.node.name.clone();
         if let Some(entry) = self.state.services.get(&service.name) {
-            entry.share_parts(&mut service);
+            entry.intern(&mut service);
         }
-        let kept = old.as_deref();
+        let previous = old.as_deref();
         let new = Arc::new(Instance {
             node: name,
-            checks: kept.map_or_else(Box::default, |old| old.checks.clone()),
-            create_index: kept.map_or(self.index, |old| old.create_index),
+            checks: previous.map_or_else(Box::default, |old| old.checks.clone()),
+            create_index: previous.map_or(self.index, |old| old.create_index),
             modify_index: self.index,
             service: Arc::new(service),
         });
         // Check rows include the name and tags of their service.
-        let checks = kept.is_some_and(|old| {
+        let checks = previous.is_some_and(|old| {
             let same = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
             !old.checks.is_empty() && !same
         });
-        let touch = Touch::instances(checks);
+        let affects = Affects::instances(checks);
         if let Some(old) = &old {
-            self.state.tally.count_instance(&old.service, false);
+            self.state.totals.count_instance(&old.service, false);
         }
-        self.state.tally.count_instance(&new.service, true);
-        let entry = self.touch_host(node, checks)?;
+        self.state.totals.count_instance(&new.service, true);
+        let entry = self.touch_node_services(node, checks)?;
         entry.instances.insert(ById(Arc::clone(&new)));
-        let versions = Versions::new(kept.map(|old| &old.service), Some(&new.service));
+        let versions = Versions::new(previous.map(|old| &old.service), Some(&new.service));
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
-        self.exchange(old.as_ref(), Some(&new), touch)
+        self.replace_in_service(old.as_ref(), Some(&new), affects)
     }
 
     /// Adds a new instance with new checks, which is the common case of a registration. Equivalent
@@ -65,9 +65,9 @@ impl Edit<'_> {
         node: &NodeName,
         mut service: Service,
         checks: Vec<Check>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         if let Some(entry) = self.state.services.get(&service.name) {
-            entry.share_parts(&mut service);
+            entry.intern(&mut service);
         }
         let (index, since) = (self.index, self.changes.time);
         let mut checks: Vec<_> = checks
@@ -84,12 +84,12 @@ impl Edit<'_> {
             })
             .collect();
         checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
-        self.state.tally.count_instance(&service, true);
+        self.state.totals.count_instance(&service, true);
         for check in &checks {
-            self.state.tally.count_check(check, true);
+            self.state.totals.count_check(check, true);
         }
-        let touch = Touch::instances(!checks.is_empty());
-        let entry = self.touch_host(node, touch.checks)?;
+        let affects = Affects::instances(!checks.is_empty());
+        let entry = self.touch_node_services(node, affects.checks)?;
         for check in &checks {
             entry.checks.insert(ByCheckId(Arc::clone(check)));
         }
@@ -109,7 +109,7 @@ impl Edit<'_> {
             let (owner, versions) = (Arc::clone(&new.service), Versions::new(None, Some(check)));
             self.record(Transition::Check(new.node.clone(), Some(owner), versions));
         }
-        self.exchange(None, Some(&new), touch)
+        self.replace_in_service(None, Some(&new), affects)
     }
 
     /// Removes an instance and its checks, if it exists.
@@ -117,12 +117,12 @@ impl Edit<'_> {
         &mut self,
         node: &NodeName,
         id: &ServiceId,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let Some(old) = self.node(node)?.instance(id).cloned() else {
             return Ok(());
         };
-        let touch = Touch::instances(!old.checks.is_empty());
-        let entry = self.touch_host(node, touch.checks)?;
+        let affects = Affects::instances(!old.checks.is_empty());
+        let entry = self.touch_node_services(node, affects.checks)?;
         entry.instances.remove(id);
         for check in &old.checks {
             entry.checks.remove(&check.check.id);
@@ -130,59 +130,59 @@ impl Edit<'_> {
         let versions = Versions::new(Some(&old.service), None);
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
-        self.state.tally.count_instance(&old.service, false);
+        self.state.totals.count_instance(&old.service, false);
         for check in &old.checks {
-            self.state.tally.count_check(check, false);
-            self.lose_check(node, &check.check.id);
+            self.state.totals.count_check(check, false);
+            self.emit_check_lost(node, &check.check.id);
         }
-        self.exchange(Some(&old), None, touch)
+        self.replace_in_service(Some(&old), None, affects)
     }
 
     /// Replaces `old` with `new` in the service entries. `None` stands for an absent instance.
-    pub(super) fn exchange(
+    pub(super) fn replace_in_service(
         &mut self,
         old: Option<&Arc<Instance>>,
         new: Option<&Arc<Instance>>,
-        touch: Touch,
-    ) -> Result<(), Broken> {
+        affects: Affects,
+    ) -> Result<(), InvariantViolation> {
         // Add before removing, so that the service is not deleted in between.
         if let Some(new) = new {
-            self.enter_service(new, touch);
+            self.add_to_service(new, affects);
         }
         if let Some(old) = old {
-            self.leave_service(old, new, touch)?;
+            self.remove_from_service(old, new, affects)?;
         }
-        if touch.instances {
-            let tables = &mut self.state.tables;
+        if affects.instances {
+            let tables = &mut self.state.indexes;
             // Several changes at one index become visible together, so count them once.
             if tables.services != self.index {
                 tables.instance_changes += 1;
             }
             tables.services = self.index;
-            self.changes.keys.push(WatchKey::Services);
+            self.changes.watch_keys.push(WatchKey::Services);
         }
         Ok(())
     }
 
-    fn enter_service(&mut self, new: &Arc<Instance>, touch: Touch) {
+    fn add_to_service(&mut self, new: &Arc<Instance>, affects: Affects) {
         let name = &new.service.name;
         let (published, index) = (self.published, self.index);
-        let (services, tally) = (&mut self.state.services, &mut self.state.tally);
+        let (services, totals) = (&mut self.state.services, &mut self.state.totals);
         let entry = services.entry(name.clone()).or_insert_with(|| {
-            tally.count_service(name, true);
+            totals.count_service(name, true);
             // Reuse the published slot: a linked slot must never be replaced.
             let known = published.services.get(name);
             let slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
             Arc::new(ServiceEntry::new(name.clone(), slot, index))
         });
         let entry = Arc::make_mut(entry);
-        entry.instances.insert(ByOwner(Arc::clone(new)));
-        entry.touch(index, touch);
-        if touch.instances {
-            for tag in distinct(&new.service.tags) {
+        entry.instances.insert(ByNodeAndId(Arc::clone(new)));
+        entry.touch(index, affects);
+        if affects.instances {
+            for tag in distinct_tags(&new.service.tags) {
                 if entry.tags.add(Arc::clone(tag)) {
                     self.state.tags.add(tag.to_ascii_lowercase().into());
-                    self.state.tally.count_tag(tag, true);
+                    self.state.totals.count_tag(tag, true);
                 }
             }
             if let Some(ip) = new.service.address.ip() {
@@ -190,33 +190,35 @@ impl Edit<'_> {
                 self.state.service_addresses.add(owner);
             }
         }
-        self.announce(name, touch);
-        self.mark(new);
+        self.add_watch_keys(name, affects);
+        self.mark_dirty(new);
     }
 
-    fn leave_service(
+    fn remove_from_service(
         &mut self,
         old: &Arc<Instance>,
         new: Option<&Arc<Instance>>,
-        touch: Touch,
-    ) -> Result<(), Broken> {
+        affects: Affects,
+    ) -> Result<(), InvariantViolation> {
         let name = &old.service.name;
-        let place = ByOwner(Arc::clone(old));
+        let key = ByNodeAndId(Arc::clone(old));
         // If the key is the same, inserting the new instance has already replaced the old one.
         let replaced =
-            new.is_some_and(|new| new.service.name == *name && ByOwner(Arc::clone(new)) == place);
-        if replaced && !touch.instances {
+            new.is_some_and(|new| new.service.name == *name && ByNodeAndId(Arc::clone(new)) == key);
+        if replaced && !affects.instances {
             return Ok(());
         }
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
-        let entry = entry.ok_or(Broken("an instance without its service"))?;
-        if !replaced && entry.instances.remove(&place).is_none() {
-            return Err(Broken("an instance that its service does not know"));
+        let entry = entry.ok_or(InvariantViolation("an instance without its service"))?;
+        if !replaced && entry.instances.remove(&key).is_none() {
+            return Err(InvariantViolation(
+                "an instance that its service does not know",
+            ));
         }
-        if touch.instances {
-            for tag in distinct(&old.service.tags) {
+        if affects.instances {
+            for tag in distinct_tags(&old.service.tags) {
                 if entry.tags.remove(tag) {
-                    self.state.tally.count_tag(tag, false);
+                    self.state.totals.count_tag(tag, false);
                     self.state.tags.remove(&tag.to_ascii_lowercase().into());
                 }
             }
@@ -225,15 +227,15 @@ impl Edit<'_> {
                 self.state.service_addresses.remove(&owner);
             }
         }
-        entry.touch(self.index, touch);
+        entry.touch(self.index, affects);
         if entry.is_empty() {
-            self.state.tally.count_service(name, false);
+            self.state.totals.count_service(name, false);
             self.state.services.remove(name);
-            self.state.tables.service_extinction = self.index;
-            self.announce(name, Touch::instances(true));
+            self.state.indexes.service_extinction = self.index;
+            self.add_watch_keys(name, Affects::instances(true));
         }
-        self.announce(name, touch);
-        self.mark(old);
+        self.add_watch_keys(name, affects);
+        self.mark_dirty(old);
         Ok(())
     }
 }
@@ -243,11 +245,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_tags_are_told_apart_in_time() {
+    fn many_tags_are_deduplicated_quickly() {
         // A quadratic algorithm would take minutes.
         let tags: Vec<Arc<str>> = (0..400_000)
             .map(|n| format!("{:0200}", n / 2).into())
             .collect();
-        assert_eq!(distinct(&tags).len(), 200_000);
+        assert_eq!(distinct_tags(&tags).len(), 200_000);
     }
 }

@@ -17,7 +17,7 @@ mod checks;
 mod instances;
 mod nodes;
 
-pub(super) use crate::change::Broken;
+pub(super) use crate::change::InvariantViolation;
 
 /// What a batch has touched. Everything else equals the published state.
 #[derive(Debug, Default)]
@@ -29,20 +29,20 @@ pub struct Changes {
     /// Changes of the last operation that the history has yet to record.
     pub(crate) transitions: Vec<Transition>,
     /// The watch keys that may have changed, possibly with duplicates.
-    pub(crate) keys: Vec<WatchKey>,
-    pub(crate) marks: Marks,
+    pub(crate) watch_keys: Vec<WatchKey>,
+    pub(crate) dirty: DirtySet,
 }
 
 /// The nodes and instances whose DNS views may have changed.
 #[derive(Debug, Default)]
-pub(crate) struct Marks {
+pub(crate) struct DirtySet {
     /// Nodes added, changed or removed.
     pub(crate) nodes: BTreeSet<NodeName>,
     /// Instances by service, as node and id.
     pub(crate) instances: BTreeMap<ServiceName, BTreeSet<(NodeName, ServiceId)>>,
 }
 
-impl Marks {
+impl DirtySet {
     pub(crate) fn extend(&mut self, other: Self) {
         self.nodes.extend(other.nodes);
         for (service, owners) in other.instances {
@@ -66,7 +66,7 @@ pub(crate) enum NodeEvent {
 
 /// Edits the catalog at one log index.
 #[derive(Debug)]
-pub(super) struct Edit<'a> {
+pub(super) struct Editor<'a> {
     pub(super) state: &'a mut Catalog,
     /// The catalog that readers see. A name that exists there keeps its slot.
     pub(super) published: &'a Catalog,
@@ -76,33 +76,39 @@ pub(super) struct Edit<'a> {
 
 /// Which reads of a service see a change. Health reads see every change.
 #[derive(Clone, Copy, Debug)]
-struct Touch {
+struct Affects {
     instances: bool,
     checks: bool,
 }
 
-impl Edit<'_> {
-    fn node(&self, name: &NodeName) -> Result<&Arc<NodeEntry>, Broken> {
+impl Editor<'_> {
+    fn node(&self, name: &NodeName) -> Result<&Arc<NodeEntry>, InvariantViolation> {
         let entry = self.state.nodes.get(name);
-        entry.ok_or(Broken("a node that should exist does not"))
+        entry.ok_or(InvariantViolation("a node that should exist does not"))
     }
 
-    fn node_mut(&mut self, name: &NodeName) -> Result<&mut NodeEntry, Broken> {
+    fn node_mut(&mut self, name: &NodeName) -> Result<&mut NodeEntry, InvariantViolation> {
         let entry = self.state.nodes.get_mut(name).map(Arc::make_mut);
-        entry.ok_or(Broken("a node that should exist does not"))
+        entry.ok_or(InvariantViolation("a node that should exist does not"))
     }
 
     fn touch_node(&mut self, name: &NodeName) {
-        self.state.tables.nodes = self.index;
-        self.changes.marks.nodes.insert(name.clone());
-        self.changes.keys.push(WatchKey::Nodes);
-        self.changes.keys.push(WatchKey::NodeServices(name.clone()));
+        self.state.indexes.nodes = self.index;
+        self.changes.dirty.nodes.insert(name.clone());
+        self.changes.watch_keys.push(WatchKey::Nodes);
+        self.changes
+            .watch_keys
+            .push(WatchKey::NodeServices(name.clone()));
     }
 
     /// Records that an instance on `node` changed and, if `checks`, that its checks read
     /// differently too.
-    fn touch_host(&mut self, node: &NodeName, checks: bool) -> Result<&mut NodeEntry, Broken> {
-        let (index, keys) = (self.index, &mut self.changes.keys);
+    fn touch_node_services(
+        &mut self,
+        node: &NodeName,
+        checks: bool,
+    ) -> Result<&mut NodeEntry, InvariantViolation> {
+        let (index, keys) = (self.index, &mut self.changes.watch_keys);
         keys.push(WatchKey::NodeServices(node.clone()));
         if checks {
             self.touch_check_keys(node);
@@ -116,11 +122,13 @@ impl Edit<'_> {
     }
 
     fn touch_check_keys(&mut self, node: &NodeName) {
-        self.changes.keys.push(WatchKey::NodeChecks(node.clone()));
+        self.changes
+            .watch_keys
+            .push(WatchKey::NodeChecks(node.clone()));
         self.touch_check_table();
     }
 
-    fn lose_check(&mut self, node: &NodeName, id: &CheckId) {
+    fn emit_check_lost(&mut self, node: &NodeName, id: &CheckId) {
         let event = NodeEvent::CheckLost(node.clone(), id.clone());
         self.changes.events.push(event);
     }
@@ -133,35 +141,39 @@ impl Edit<'_> {
     }
 
     fn touch_check_table(&mut self) {
-        self.state.tables.checks = self.index;
-        self.changes.keys.push(WatchKey::Checks);
+        self.state.indexes.checks = self.index;
+        self.changes.watch_keys.push(WatchKey::Checks);
     }
 
-    fn touch_service(&mut self, name: &ServiceName, touch: Touch) -> Result<(), Broken> {
+    fn touch_service(
+        &mut self,
+        name: &ServiceName,
+        affects: Affects,
+    ) -> Result<(), InvariantViolation> {
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
-        let entry = entry.ok_or(Broken("a service that should exist does not"))?;
-        entry.touch(self.index, touch);
-        self.announce(name, touch);
+        let entry = entry.ok_or(InvariantViolation("a service that should exist does not"))?;
+        entry.touch(self.index, affects);
+        self.add_watch_keys(name, affects);
         Ok(())
     }
 
     /// Records the watch keys that a change of a service wakes.
-    fn announce(&mut self, name: &ServiceName, touch: Touch) {
-        let keys = &mut self.changes.keys;
+    fn add_watch_keys(&mut self, name: &ServiceName, affects: Affects) {
+        let keys = &mut self.changes.watch_keys;
         keys.push(WatchKey::ServiceHealth(name.clone()));
-        if touch.instances {
+        if affects.instances {
             keys.push(WatchKey::ServiceInstances(name.clone()));
         }
-        if touch.checks {
+        if affects.checks {
             keys.push(WatchKey::ServiceChecks(name.clone()));
         }
     }
 
     /// Marks the DNS view of an instance as out of date.
-    fn mark(&mut self, instance: &Instance) {
+    fn mark_dirty(&mut self, instance: &Instance) {
         let owners = self
             .changes
-            .marks
+            .dirty
             .instances
             .entry(instance.service.name.clone());
         let owner = (instance.node.clone(), instance.service.id.clone());
@@ -169,7 +181,7 @@ impl Edit<'_> {
     }
 }
 
-impl Touch {
+impl Affects {
     const CHECKS: Self = Self {
         instances: false,
         checks: true,
@@ -189,12 +201,12 @@ impl Touch {
 }
 
 impl ServiceEntry {
-    fn touch(&mut self, index: Index, touch: Touch) {
+    fn touch(&mut self, index: Index, affects: Affects) {
         self.health_index = index;
-        if touch.instances {
+        if affects.instances {
             self.instances_index = index;
         }
-        if touch.checks {
+        if affects.checks {
             self.checks_index = index;
         }
     }

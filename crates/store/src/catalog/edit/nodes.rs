@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use herald_types::{Index, Node, NodeName};
 
-use super::{Broken, Edit, NodeEvent, Touch};
+use super::{Affects, Editor, InvariantViolation, NodeEvent};
 use crate::catalog::instance::Instance;
 use crate::catalog::keyed::{AddressEntry, ById};
 use crate::catalog::keys::WatchKey;
@@ -13,29 +13,32 @@ use crate::catalog::state::{Catalog, NodeEntry};
 use crate::catalog::transition::{Transition, Versions};
 use crate::catalog::view::NodeView;
 
-impl Edit<'_> {
+impl Editor<'_> {
     /// Adds a node that does not exist yet.
     pub(in crate::catalog) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
         self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
-        self.changes.keys.push(WatchKey::NodeChecks(name));
+        self.changes.watch_keys.push(WatchKey::NodeChecks(name));
     }
 
     /// Replaces a stored node of the same name, unless it is equal.
-    pub(in crate::catalog) fn replace_node(&mut self, node: Node) -> Result<(), Broken> {
+    pub(in crate::catalog) fn replace_node(
+        &mut self,
+        node: Node,
+    ) -> Result<(), InvariantViolation> {
         let name = node.name.clone();
         let entry = self.node(&name)?;
         if *entry.node == node {
             return Ok(());
         }
         let (before, mut entry) = (Arc::clone(&entry.node), NodeEntry::clone(entry));
-        self.unlist_node(&entry.node);
+        self.unindex_node(&entry.node);
         entry.set_node(node, self.index);
-        let hosted: Vec<_> = entry.instances().cloned().collect();
+        let node_instances: Vec<_> = entry.instances().cloned().collect();
         self.insert_node(Some(&before), entry);
-        for instance in hosted {
-            self.touch_service(&instance.service.name, Touch::instances(false))?;
-            self.mark(&instance);
+        for instance in node_instances {
+            self.touch_service(&instance.service.name, Affects::instances(false))?;
+            self.mark_dirty(&instance);
         }
         Ok(())
     }
@@ -46,20 +49,20 @@ impl Edit<'_> {
         &mut self,
         old: &NodeName,
         node: Node,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let mut entry = NodeEntry::clone(self.node(old)?);
         let (before, has_checks) = (Arc::clone(&entry.node), !entry.checks.is_empty());
-        let (name, other_name) = (node.name.clone(), node.name != *old);
+        let (name, name_changed) = (node.name.clone(), node.name != *old);
         self.state.nodes.remove(old);
-        self.unlist_node(&entry.node);
-        if other_name {
-            self.leave_name(old);
+        self.unindex_node(&entry.node);
+        if name_changed {
+            self.retire_name(old);
             entry.slot = self.slot_of(&name);
         }
-        if other_name || has_checks {
+        if name_changed || has_checks {
             entry.checks_index = self.index;
             let checks = WatchKey::NodeChecks(name.clone());
-            self.changes.keys.push(checks);
+            self.changes.watch_keys.push(checks);
         }
         if has_checks {
             self.touch_check_table();
@@ -69,26 +72,32 @@ impl Edit<'_> {
             to: name.clone(),
         });
         entry.set_node(node, self.index);
-        let hosted: Vec<_> = entry.instances().cloned().collect();
-        let moved: Vec<_> = hosted.iter().map(|old| renamed(old, &name)).collect();
+        let node_instances: Vec<_> = entry.instances().cloned().collect();
+        let moved: Vec<_> = node_instances
+            .iter()
+            .map(|old| with_node_name(old, &name))
+            .collect();
         entry.instances = moved.iter().cloned().map(ById).collect();
         self.insert_node(Some(&before), entry);
-        for (old, new) in hosted.iter().zip(&moved) {
-            let touch = Touch::instances(!old.checks.is_empty());
-            self.exchange(Some(old), Some(new), touch)?;
+        for (old, new) in node_instances.iter().zip(&moved) {
+            let affects = Affects::instances(!old.checks.is_empty());
+            self.replace_in_service(Some(old), Some(new), affects)?;
         }
         Ok(())
     }
 
     /// Removes a node with everything on it.
-    pub(in crate::catalog) fn remove_node(&mut self, name: &NodeName) -> Result<(), Broken> {
+    pub(in crate::catalog) fn remove_node(
+        &mut self,
+        name: &NodeName,
+    ) -> Result<(), InvariantViolation> {
         let entry = Arc::clone(self.node(name)?);
         for instance in entry.instances() {
             self.remove_instance(&entry.node.name, &instance.service.id)?;
         }
         // The checks of the instances were removed with them.
         for check in entry.node_checks() {
-            self.state.tally.count_check(check, false);
+            self.state.totals.count_check(check, false);
             // Record that the member left. Other checks are not recorded, since this is not the end
             // of a maintenance.
             if check.check.is_serf_health() {
@@ -97,41 +106,41 @@ impl Edit<'_> {
             }
         }
         self.record(Transition::Node(Versions::new(Some(&entry.node), None)));
-        if entry.doubted {
-            self.state.tally.count_doubted(false);
+        if entry.unreachable {
+            self.state.totals.count_unreachable(false);
         }
         if !entry.checks.is_empty() {
             self.touch_check_table();
         }
         self.state.nodes.remove(name);
-        self.unlist_node(&entry.node);
-        self.leave_name(&entry.node.name);
+        self.unindex_node(&entry.node);
+        self.retire_name(&entry.node.name);
         self.changes.events.push(NodeEvent::Removed(name.clone()));
         Ok(())
     }
 
     /// Sets or clears the unreachable mark of an existing node. Only health reads are affected.
-    pub(in crate::catalog) fn doubt_node(
+    pub(in crate::catalog) fn set_unreachable(
         &mut self,
         name: &NodeName,
-        doubted: bool,
-    ) -> Result<(), Broken> {
-        if self.node(name)?.doubted == doubted {
+        unreachable: bool,
+    ) -> Result<(), InvariantViolation> {
+        if self.node(name)?.unreachable == unreachable {
             return Ok(());
         }
-        self.state.tally.count_doubted(doubted);
+        self.state.totals.count_unreachable(unreachable);
         let entry = self.node_mut(name)?;
-        entry.doubted = doubted;
-        let hosted: Vec<_> = entry.instances().cloned().collect();
+        entry.unreachable = unreachable;
+        let node_instances: Vec<_> = entry.instances().cloned().collect();
         // The mark is also cleared once the node has failed, which the history has already
         // recorded.
         if !entry.has_failed() {
-            let transition = Transition::Doubt(entry.node.name.clone(), doubted);
+            let transition = Transition::Unreachable(entry.node.name.clone(), unreachable);
             self.record(transition);
         }
-        for instance in hosted {
-            self.touch_service(&instance.service.name, Touch::HEALTH)?;
-            self.mark(&instance);
+        for instance in node_instances {
+            self.touch_service(&instance.service.name, Affects::HEALTH)?;
+            self.mark_dirty(&instance);
         }
         Ok(())
     }
@@ -145,7 +154,7 @@ impl Edit<'_> {
     fn insert_node(&mut self, before: Option<&Arc<Node>>, entry: NodeEntry) {
         let node = Arc::clone(&entry.node);
         self.record(Transition::Node(Versions::new(before, Some(&node))));
-        self.state.list_node(&node);
+        self.state.index_node(&node);
         // Remove first, or the map would keep the old spelling of the key.
         self.state.nodes.remove(&node.name);
         self.state.nodes.insert(node.name.clone(), Arc::new(entry));
@@ -153,8 +162,8 @@ impl Edit<'_> {
     }
 
     /// Removes a node from the totals and from the ID, address and suffix indexes.
-    fn unlist_node(&mut self, node: &Node) {
-        self.state.tally.count_node(node, false);
+    fn unindex_node(&mut self, node: &Node) {
+        self.state.totals.count_node(node, false);
         if let Some(id) = node.id {
             self.state.ids.remove(&id);
         }
@@ -167,10 +176,12 @@ impl Edit<'_> {
         }
     }
 
-    fn leave_name(&mut self, name: &NodeName) {
-        self.state.tables.node_extinction = self.index;
+    fn retire_name(&mut self, name: &NodeName) {
+        self.state.indexes.node_extinction = self.index;
         self.touch_node(name);
-        self.changes.keys.push(WatchKey::NodeChecks(name.clone()));
+        self.changes
+            .watch_keys
+            .push(WatchKey::NodeChecks(name.clone()));
     }
 }
 
@@ -184,8 +195,8 @@ impl NodeEntry {
 
 impl Catalog {
     /// Adds a node to the totals and to the ID, address and suffix indexes.
-    pub(in crate::catalog) fn list_node(&mut self, node: &Node) {
-        self.tally.count_node(node, true);
+    pub(in crate::catalog) fn index_node(&mut self, node: &Node) {
+        self.totals.count_node(node, true);
         if let Some(id) = node.id {
             self.ids.insert(id, node.name.clone());
         }
@@ -199,7 +210,7 @@ impl Catalog {
     }
 }
 
-fn renamed(old: &Instance, node: &NodeName) -> Arc<Instance> {
+fn with_node_name(old: &Instance, node: &NodeName) -> Arc<Instance> {
     Arc::new(Instance {
         node: node.clone(),
         ..old.clone()

@@ -6,15 +6,15 @@
 
 use std::sync::Arc;
 
-use herald_types::{Index, Rest, Service};
+use herald_types::{Index, PassthroughFields, Service};
 
-use super::gathering::ServiceBuilders;
+use super::services::ServiceBuilders;
 use crate::catalog::instance::{CheckEntry, CheckSummary, Instance};
-use crate::catalog::keyed::{ByCheckId, ById, in_rounds};
-use crate::catalog::pace::Pace;
-use crate::catalog::state::{Catalog, NodeEntry, ServiceEntry, Tables};
-use crate::catalog::tally::Tally;
-use crate::change::Broken;
+use crate::catalog::keyed::{ByCheckId, ById, dense_insert_order};
+use crate::catalog::state::{Catalog, NodeEntry, ServiceEntry, TableIndexes};
+use crate::catalog::totals::Totals;
+use crate::catalog::yielder::Yielder;
+use crate::change::InvariantViolation;
 
 /// An instance without its checks.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct InstanceRow {
 
 /// Collects the instances and checks of a node as they are decoded.
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct NodeBuilder {
     entry: NodeEntry,
     instances: Vec<InstanceRow>,
     checks: Vec<CheckEntry>,
@@ -35,15 +35,15 @@ pub(super) struct Host {
 /// A node whose checks are attached to their instances. It does not depend on the rest of the
 /// catalog.
 #[derive(Debug)]
-pub(crate) struct WholeNode {
+pub(crate) struct DecodedNode {
     /// The node's entry, without its instances.
     entry: NodeEntry,
     /// Each instance with its own checks.
     instances: Vec<(InstanceRow, Vec<Arc<CheckEntry>>)>,
-    pub(super) tally: Tally,
+    pub(super) totals: Totals,
 }
 
-impl Host {
+impl NodeBuilder {
     /// Starts a node without instances or checks.
     pub(super) fn new(entry: NodeEntry) -> Self {
         Self {
@@ -54,86 +54,86 @@ impl Host {
     }
 
     /// Adds an instance.
-    pub(super) fn instance(&mut self, row: InstanceRow) -> Result<(), Broken> {
+    pub(super) fn add_instance(&mut self, row: InstanceRow) -> Result<(), InvariantViolation> {
         let last = self.instances.last();
         if last.is_some_and(|last| last.service.id >= row.service.id) {
-            return Err(Broken("instances are not in order"));
+            return Err(InvariantViolation("instances are not in order"));
         }
         self.instances.push(row);
         Ok(())
     }
 
     /// Adds a check of the node, or of an instance that may be added later.
-    pub(super) fn check(&mut self, row: CheckEntry) -> Result<(), Broken> {
+    pub(super) fn add_check(&mut self, row: CheckEntry) -> Result<(), InvariantViolation> {
         let last = self.checks.last();
         if last.is_some_and(|last| last.check.id >= row.check.id) {
-            return Err(Broken("checks are not in order"));
+            return Err(InvariantViolation("checks are not in order"));
         }
         self.checks.push(row);
         Ok(())
     }
 
     /// Completes the node by attaching the checks to their instances.
-    pub(super) fn close(self) -> Result<WholeNode, Broken> {
-        let (checks, held) = attach(self.checks, &self.instances)?;
-        let mut tally = Tally::default();
+    pub(super) fn finish(self) -> Result<DecodedNode, InvariantViolation> {
+        let (checks, per_instance) = attach_checks(self.checks, &self.instances)?;
+        let mut totals = Totals::default();
         for check in &checks {
-            tally.count_check(check, true);
+            totals.count_check(check, true);
         }
         for row in &self.instances {
-            tally.count_instance(&row.service, true);
+            totals.count_instance(&row.service, true);
         }
-        if self.entry.doubted {
-            tally.count_doubted(true);
+        if self.entry.unreachable {
+            totals.count_unreachable(true);
         }
         let own = checks.iter().filter(|c| c.check.service_id.is_none());
         let own: Vec<_> = own.cloned().collect();
         let entry = NodeEntry {
-            standing: CheckSummary::of(&own),
+            check_summary: CheckSummary::from_checks(&own),
             own_checks: own.into_iter().map(ByCheckId).collect(),
-            checks: in_rounds(checks.into_iter().map(ByCheckId)).collect(),
+            checks: dense_insert_order(checks.into_iter().map(ByCheckId)).collect(),
             ..self.entry
         };
-        let instances = self.instances.into_iter().zip(held).collect();
-        Ok(WholeNode {
+        let instances = self.instances.into_iter().zip(per_instance).collect();
+        Ok(DecodedNode {
             entry,
             instances,
-            tally,
+            totals,
         })
     }
 }
 
 /// A catalog under construction. Expects all services first and then the nodes, each in key order.
 #[derive(Debug, Default)]
-pub(super) struct Builder {
+pub(super) struct CatalogBuilder {
     state: Catalog,
     services: ServiceBuilders,
-    pace: Pace,
+    yielder: Yielder,
 }
 
-impl Builder {
+impl CatalogBuilder {
     /// Adds a service whose instances are still to come.
-    pub(super) fn service(&mut self, entry: ServiceEntry) -> Result<(), Broken> {
+    pub(super) fn add_service(&mut self, entry: ServiceEntry) -> Result<(), InvariantViolation> {
         if !self.state.nodes.is_empty() {
-            return Err(Broken("services are not in order"));
+            return Err(InvariantViolation("services are not in order"));
         }
         self.services.add(entry)
     }
 
     /// Adds a node. The services of its instances must have been added.
-    pub(super) fn node(&mut self, hosted: WholeNode) -> Result<(), Broken> {
-        self.pace.step();
-        let mut entry = hosted.entry;
+    pub(super) fn add_node(&mut self, decoded: DecodedNode) -> Result<(), InvariantViolation> {
+        self.yielder.step();
+        let mut entry = decoded.entry;
         let node = Arc::clone(&entry.node);
         let last = self.state.nodes.get_max();
         if last.is_some_and(|(name, _)| *name >= node.name) {
-            return Err(Broken("nodes are not in order"));
+            return Err(InvariantViolation("nodes are not in order"));
         }
         if node.id.is_some_and(|id| self.state.ids.contains_key(&id)) {
-            return Err(Broken("two nodes with one id"));
+            return Err(InvariantViolation("two nodes with one id"));
         }
-        let instances = hosted.instances.into_iter().map(|(row, checks)| {
-            let instance = self.services.host(row.service, |service| Instance {
+        let instances = decoded.instances.into_iter().map(|(row, checks)| {
+            let instance = self.services.add_instance(row.service, |service| Instance {
                 node: node.name.clone(),
                 service: Arc::new(service),
                 checks: checks.into(),
@@ -142,18 +142,18 @@ impl Builder {
             });
             instance.map(ById)
         });
-        let instances = instances.collect::<Result<Vec<_>, Broken>>()?;
-        entry.instances = in_rounds(instances).collect();
-        self.state.tally.add(hosted.tally);
-        self.state.list_node(&node);
+        let instances = instances.collect::<Result<Vec<_>, InvariantViolation>>()?;
+        entry.instances = dense_insert_order(instances).collect();
+        self.state.totals.add(decoded.totals);
+        self.state.index_node(&node);
         self.state.nodes.insert(node.name.clone(), Arc::new(entry));
         Ok(())
     }
 
     /// Returns the completed catalog.
-    pub(super) fn finish(mut self, tables: Tables) -> Result<Catalog, Broken> {
+    pub(super) fn finish(mut self, tables: TableIndexes) -> Result<Catalog, InvariantViolation> {
         self.services.finish(&mut self.state)?;
-        self.state.tables = tables;
+        self.state.indexes = tables;
         Ok(self.state)
     }
 }
@@ -161,30 +161,34 @@ impl Builder {
 /// All checks of a node, and those of each instance.
 type CheckLists = (Vec<Arc<CheckEntry>>, Vec<Vec<Arc<CheckEntry>>>);
 
-fn attach(checks: Vec<CheckEntry>, instances: &[InstanceRow]) -> Result<CheckLists, Broken> {
-    let mut held = vec![Vec::new(); instances.len()];
+fn attach_checks(
+    checks: Vec<CheckEntry>,
+    instances: &[InstanceRow],
+) -> Result<CheckLists, InvariantViolation> {
+    let mut per_instance = vec![Vec::new(); instances.len()];
     let mut all = Vec::with_capacity(checks.len());
     for mut entry in checks {
         let check = &mut entry.check;
         let mut own = None;
         if let Some(id) = &mut check.service_id {
-            let place = instances.binary_search_by(|row| row.service.id.cmp(id));
-            let place = place.map_err(|_| Broken("a check without its service"))?;
-            let owner = &instances[place].service.id;
+            let position = instances.binary_search_by(|row| row.service.id.cmp(id));
+            let position =
+                position.map_err(|_| InvariantViolation("a check without its service"))?;
+            let owner = &instances[position].service.id;
             if id.same_spelling(owner) {
                 // Share the ID's allocation.
                 *id = owner.clone();
             }
-            own = held.get_mut(place);
+            own = per_instance.get_mut(position);
         }
-        let neighbour = all.last();
-        let known = neighbour.and_then(|entry: &Arc<CheckEntry>| entry.check.rest.as_ref());
-        Rest::share(&mut check.rest, known);
+        let previous = all.last();
+        let known = previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
+        PassthroughFields::share(&mut check.passthrough, known);
         let entry = Arc::new(entry);
         if let Some(own) = own {
             own.push(Arc::clone(&entry));
         }
         all.push(entry);
     }
-    Ok((all, held))
+    Ok((all, per_instance))
 }

@@ -1,23 +1,23 @@
 //! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with its instances and
 //! checks.
 //!
-//! Coordinates are stored with their nodes, where earlier builds expect them: see [`NodeAnnex`].
+//! Coordinates are stored with their nodes, where earlier builds expect them: see [`NodeExtension`].
 
 mod build;
-mod gathering;
 mod rows;
+mod services;
 
 use std::io;
 use std::sync::Arc;
 
-use self::build::{Builder, Host, WholeNode};
-pub(crate) use self::rows::NodeAnnex;
-use self::rows::{Counts, Heads, NodePart};
-use super::edit::Broken;
+use self::build::{CatalogBuilder, DecodedNode, NodeBuilder};
+pub(crate) use self::rows::NodeExtension;
+use self::rows::{EntryCounts, NodePart, SnapshotHeader};
+use super::edit::InvariantViolation;
 use super::state::ServiceEntry;
 use crate::State;
 use crate::snapshot::chunks::{ChunkWriter, END, Section};
-use crate::snapshot::error::{EntryError, SHORT, SnapshotError};
+use crate::snapshot::error::{COUNT_MISMATCH, EntryError, SnapshotError};
 use crate::stored::{Decoder, Stored as _};
 
 const TABLES: Section = 1;
@@ -25,15 +25,15 @@ const SERVICES: Section = 2;
 const NODES: Section = 3;
 
 /// Returns whether this module reads the section.
-pub(crate) fn has(section: Section) -> bool {
+pub(crate) fn reads_section(section: Section) -> bool {
     matches!(section, TABLES..=NODES | END)
 }
 
 /// Returns the state without its change counter, which upgraded servers started at different
 /// points.
-pub(crate) fn comparable(state: &State) -> State {
+pub(crate) fn normalize(state: &State) -> State {
     let mut state = state.clone();
-    Arc::make_mut(&mut state.catalog).tables.instance_changes = 0;
+    Arc::make_mut(&mut state.catalog).indexes.instance_changes = 0;
     state
 }
 
@@ -41,27 +41,31 @@ pub(crate) fn comparable(state: &State) -> State {
 pub(crate) fn write(
     state: &State,
     chunks: &mut ChunkWriter<'_, impl io::Write>,
-) -> io::Result<Counts> {
-    let heads = Heads {
+) -> io::Result<EntryCounts> {
+    let header = SnapshotHeader {
         applied: state.applied,
-        tables: state.catalog.tables,
+        tables: state.catalog.indexes,
     };
-    let mut counts = Counts::default();
-    chunks.entry(TABLES, |fields| heads.put(state.annex(), fields))?;
+    let mut counts = EntryCounts::default();
+    chunks.write_entry(TABLES, |fields| {
+        header.encode(state.node_extension(), fields)
+    })?;
     for service in state.catalog.services() {
         counts.services += 1;
-        chunks.entry(SERVICES, |fields| rows::put_service(service, fields))?;
+        chunks.write_entry(SERVICES, |fields| rows::encode_service(service, fields))?;
     }
     for node in state.catalog.nodes() {
         counts.nodes += 1;
-        chunks.entry(NODES, |fields| rows::put_node(node, state.annex(), fields))?;
+        chunks.write_entry(NODES, |fields| {
+            rows::encode_node(node, state.node_extension(), fields)
+        })?;
         for instance in node.instances() {
             counts.instances += 1;
-            chunks.entry(NODES, |fields| rows::put_instance(instance, fields))?;
+            chunks.write_entry(NODES, |fields| rows::encode_instance(instance, fields))?;
         }
         for check in node.checks() {
             counts.checks += 1;
-            chunks.entry(NODES, |fields| rows::put_check(check, fields))?;
+            chunks.write_entry(NODES, |fields| rows::encode_check(check, fields))?;
         }
     }
     Ok(counts)
@@ -70,60 +74,62 @@ pub(crate) fn write(
 /// A decoded entry of a snapshot.
 #[derive(Debug)]
 pub(crate) enum Entry {
-    Tables(Heads),
+    Tables(SnapshotHeader),
     Service(ServiceEntry),
-    Node(Box<WholeNode>),
+    Node(Box<DecodedNode>),
     /// An entry of one of the generic tables, which is only counted here.
-    Later,
-    End(Counts),
+    Generic,
+    End(EntryCounts),
 }
 
 /// Decodes snapshot entries into batches.
 #[derive(Debug, Default)]
 pub(crate) struct EntryDecoder {
     /// The node that instances and checks are added to.
-    open: Option<Host>,
-    pub(crate) portion: Vec<Entry>,
+    current_node: Option<NodeBuilder>,
+    pub(crate) batch: Vec<Entry>,
 }
 
 impl EntryDecoder {
-    pub(crate) fn take(
+    pub(crate) fn decode(
         &mut self,
         section: Section,
         from: &mut Decoder<'_>,
-        annex: &mut impl NodeAnnex,
+        extension: &mut impl NodeExtension,
     ) -> Result<(), EntryError> {
         if section != NODES {
-            self.close()?;
+            self.finish_node()?;
         }
-        self.portion.push(match section {
-            TABLES => Entry::Tables(Heads::take(from, annex)?),
-            SERVICES => Entry::Service(rows::take_service(from)?),
-            NODES => return self.part(NodePart::take(from, annex)?),
-            END => Entry::End(Counts::take(from)?),
-            _ => Entry::Later,
+        self.batch.push(match section {
+            TABLES => Entry::Tables(SnapshotHeader::decode(from, extension)?),
+            SERVICES => Entry::Service(rows::decode_service(from)?),
+            NODES => return self.add_node_part(NodePart::decode(from, extension)?),
+            END => Entry::End(EntryCounts::take(from)?),
+            _ => Entry::Generic,
         });
         Ok(())
     }
 
-    fn part(&mut self, part: NodePart) -> Result<(), EntryError> {
-        match (part, &mut self.open) {
+    fn add_node_part(&mut self, part: NodePart) -> Result<(), EntryError> {
+        match (part, &mut self.current_node) {
             (NodePart::Node(row), _) => {
-                self.close()?;
-                self.open = Some(Host::new(row));
+                self.finish_node()?;
+                self.current_node = Some(NodeBuilder::new(row));
             }
-            (NodePart::Instance(row), Some(host)) => host.instance(row)?,
-            (NodePart::Check(row), Some(host)) => host.check(row)?,
-            (NodePart::Instance(_), None) => Err(Broken("an instance without its node"))?,
-            (NodePart::Check(_), None) => Err(Broken("a check without its node"))?,
+            (NodePart::Instance(row), Some(host)) => host.add_instance(row)?,
+            (NodePart::Check(row), Some(host)) => host.add_check(row)?,
+            (NodePart::Instance(_), None) => {
+                Err(InvariantViolation("an instance without its node"))?
+            }
+            (NodePart::Check(_), None) => Err(InvariantViolation("a check without its node"))?,
         }
         Ok(())
     }
 
     /// Completes the current node, if there is one.
-    fn close(&mut self) -> Result<(), Broken> {
-        if let Some(host) = self.open.take() {
-            self.portion.push(Entry::Node(Box::new(host.close()?)));
+    fn finish_node(&mut self) -> Result<(), InvariantViolation> {
+        if let Some(host) = self.current_node.take() {
+            self.batch.push(Entry::Node(Box::new(host.finish()?)));
         }
         Ok(())
     }
@@ -132,33 +138,37 @@ impl EntryDecoder {
 /// Builds the state from the entries read so far.
 #[derive(Debug, Default)]
 pub(crate) struct StateBuilder {
-    builder: Builder,
-    heads: Option<Heads>,
-    found: Counts,
-    told: Option<Counts>,
+    builder: CatalogBuilder,
+    header: Option<SnapshotHeader>,
+    actual: EntryCounts,
+    declared: Option<EntryCounts>,
 }
 
 impl StateBuilder {
-    pub(crate) fn add(&mut self, portion: Vec<Entry>) -> Result<(), Broken> {
-        portion.into_iter().try_for_each(|entry| self.entry(entry))
+    pub(crate) fn add(&mut self, batch: Vec<Entry>) -> Result<(), InvariantViolation> {
+        batch
+            .into_iter()
+            .try_for_each(|entry| self.add_entry(entry))
     }
 
-    fn entry(&mut self, entry: Entry) -> Result<(), Broken> {
+    fn add_entry(&mut self, entry: Entry) -> Result<(), InvariantViolation> {
         match entry {
-            Entry::Tables(heads) if self.heads.is_none() => self.heads = Some(heads),
-            Entry::End(counts) if self.told.is_none() => self.told = Some(counts),
-            Entry::Later => self.found.later += 1,
-            Entry::Tables(_) | Entry::End(..) => return Err(Broken("an entry comes twice")),
+            Entry::Tables(header) if self.header.is_none() => self.header = Some(header),
+            Entry::End(counts) if self.declared.is_none() => self.declared = Some(counts),
+            Entry::Generic => self.actual.generic += 1,
+            Entry::Tables(_) | Entry::End(..) => {
+                return Err(InvariantViolation("an entry comes twice"));
+            }
             Entry::Service(row) => {
-                self.found.services += 1;
-                self.builder.service(row)?;
+                self.actual.services += 1;
+                self.builder.add_service(row)?;
             }
             Entry::Node(hosted) => {
-                let tally = hosted.tally;
-                self.found.nodes += 1;
-                self.found.instances += tally.instances;
-                self.found.checks += tally.passing + tally.warning + tally.critical;
-                self.builder.node(*hosted)?;
+                let tally = hosted.totals;
+                self.actual.nodes += 1;
+                self.actual.instances += tally.instances;
+                self.actual.checks += tally.passing + tally.warning + tally.critical;
+                self.builder.add_node(*hosted)?;
             }
         }
         Ok(())
@@ -166,12 +176,12 @@ impl StateBuilder {
 
     /// Adds the catalog to `state`, which already holds the generic tables.
     pub(crate) fn finish(self, mut state: State) -> Result<State, SnapshotError> {
-        if self.told != Some(self.found) {
-            return Err(Broken(SHORT).into());
+        if self.declared != Some(self.actual) {
+            return Err(InvariantViolation(COUNT_MISMATCH).into());
         }
-        let heads = self.heads.ok_or(Broken("it has no indexes"))?;
-        state.catalog = Arc::new(self.builder.finish(heads.tables)?);
-        state.applied = heads.applied;
+        let header = self.header.ok_or(InvariantViolation("it has no indexes"))?;
+        state.catalog = Arc::new(self.builder.finish(header.tables)?);
+        state.applied = header.applied;
         Ok(state)
     }
 }

@@ -7,30 +7,30 @@ use herald_types::{Index, NodeName};
 
 use super::build::InstanceRow;
 use crate::catalog::instance::{CheckEntry, Instance};
-use crate::catalog::state::{NodeEntry, ServiceEntry, Tables};
+use crate::catalog::state::{NodeEntry, ServiceEntry, TableIndexes};
 use crate::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 
 /// A table that is stored inside the catalog's sections, with one field in the snapshot header and
 /// one in each node's entry.
-pub(crate) trait NodeAnnex {
-    fn put_head(&self, fields: &mut Record<'_>);
+pub(crate) trait NodeExtension {
+    fn encode_header(&self, fields: &mut Record<'_>);
 
-    fn take_head(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
+    fn decode_header(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
 
-    fn put_row(&self, node: &NodeName, fields: &mut Record<'_>);
+    fn encode_row(&self, node: &NodeName, fields: &mut Record<'_>);
 
-    fn take_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
+    fn decode_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
 }
 
 /// Header of a snapshot: the applied index and the indexes of whole tables.
 #[derive(Debug)]
-pub(crate) struct Heads {
+pub(crate) struct SnapshotHeader {
     pub(super) applied: Index,
-    pub(super) tables: Tables,
+    pub(super) tables: TableIndexes,
 }
 
-impl Heads {
-    pub(super) fn put(&self, annex: &impl NodeAnnex, fields: &mut Record<'_>) {
+impl SnapshotHeader {
+    pub(super) fn encode(&self, extension: &impl NodeExtension, fields: &mut Record<'_>) {
         let tables = &self.tables;
         fields.required(&self.applied);
         fields.required(&tables.nodes);
@@ -38,17 +38,17 @@ impl Heads {
         fields.required(&tables.checks);
         fields.required(&tables.node_extinction);
         fields.required(&tables.service_extinction);
-        annex.put_head(fields);
+        extension.encode_header(fields);
         fields.field(&tables.instance_changes);
     }
 
-    pub(super) fn take(
+    pub(super) fn decode(
         from: &mut Decoder<'_>,
-        annex: &mut impl NodeAnnex,
+        extension: &mut impl NodeExtension,
     ) -> Result<Self, StoredError> {
         from.record("octets after the last index of a table", |fields| {
             let applied = fields.required()?;
-            let mut tables = Tables {
+            let mut tables = TableIndexes {
                 nodes: fields.required()?,
                 services: fields.required()?,
                 checks: fields.required()?,
@@ -56,7 +56,7 @@ impl Heads {
                 service_extinction: fields.required()?,
                 instance_changes: 0,
             };
-            annex.take_head(fields)?;
+            extension.decode_header(fields)?;
             tables.instance_changes = fields.field()?;
             Ok(Self { applied, tables })
         })
@@ -65,31 +65,31 @@ impl Heads {
 
 /// The number of entries of each kind in a snapshot.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct EntryCounts {
     pub(super) services: u64,
     pub(super) nodes: u64,
     pub(super) instances: u64,
     pub(super) checks: u64,
     /// Entries of the generic tables.
-    pub(crate) later: u64,
+    pub(crate) generic: u64,
 }
 
-record!(Counts, "octets after the last number of entries" {
+record!(EntryCounts, "octets after the last number of entries" {
     services: required,
     nodes: required,
     instances: required,
     checks: required,
-    later: field,
+    generic: field,
 });
 
-pub(super) fn put_service(service: &ServiceEntry, fields: &mut Record<'_>) {
+pub(super) fn encode_service(service: &ServiceEntry, fields: &mut Record<'_>) {
     fields.required(&service.name);
     fields.required(&service.instances_index);
     fields.required(&service.checks_index);
     fields.required(&service.health_index);
 }
 
-pub(super) fn take_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
+pub(super) fn decode_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
     from.record("octets after the last index of a service", |fields| {
         let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
         entry.checks_index = fields.required()?;
@@ -110,25 +110,29 @@ const NODE: u16 = 1;
 const INSTANCE: u16 = 2;
 const CHECK: u16 = 3;
 
-pub(super) fn put_node(entry: &NodeEntry, annex: &impl NodeAnnex, fields: &mut Record<'_>) {
+pub(super) fn encode_node(
+    entry: &NodeEntry,
+    extension: &impl NodeExtension,
+    fields: &mut Record<'_>,
+) {
     fields.required(&NODE);
     fields.required(&*entry.node);
     fields.required(&entry.create_index);
     fields.required(&entry.modify_index);
     fields.required(&entry.services_index);
     fields.required(&entry.checks_index);
-    annex.put_row(&entry.node.name, fields);
-    fields.field(&entry.doubted);
+    extension.encode_row(&entry.node.name, fields);
+    fields.field(&entry.unreachable);
 }
 
-pub(super) fn put_instance(instance: &Instance, fields: &mut Record<'_>) {
+pub(super) fn encode_instance(instance: &Instance, fields: &mut Record<'_>) {
     fields.required(&INSTANCE);
     fields.required(&*instance.service);
     fields.required(&instance.create_index);
     fields.required(&instance.modify_index);
 }
 
-pub(super) fn put_check(entry: &CheckEntry, fields: &mut Record<'_>) {
+pub(super) fn encode_check(entry: &CheckEntry, fields: &mut Record<'_>) {
     fields.required(&CHECK);
     fields.required(&entry.check);
     fields.required(&entry.create_index);
@@ -137,13 +141,13 @@ pub(super) fn put_check(entry: &CheckEntry, fields: &mut Record<'_>) {
 }
 
 impl NodePart {
-    pub(super) fn take(
+    pub(super) fn decode(
         from: &mut Decoder<'_>,
-        annex: &mut impl NodeAnnex,
+        extension: &mut impl NodeExtension,
     ) -> Result<Self, StoredError> {
         from.record("octets after the last field of an entry", |fields| {
             Ok(match u16::take(fields)? {
-                NODE => Self::Node(take_node(fields, annex)?),
+                NODE => Self::Node(decode_node(fields, extension)?),
                 INSTANCE => Self::Instance(InstanceRow {
                     service: fields.required()?,
                     create_index: fields.required()?,
@@ -161,15 +165,15 @@ impl NodePart {
     }
 }
 
-fn take_node(
+fn decode_node(
     fields: &mut Decoder<'_>,
-    annex: &mut impl NodeAnnex,
+    extension: &mut impl NodeExtension,
 ) -> Result<NodeEntry, StoredError> {
     let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
     entry.modify_index = fields.required()?;
     entry.services_index = fields.required()?;
     entry.checks_index = fields.required()?;
-    annex.take_row(&entry.node.name, fields)?;
-    entry.doubted = fields.field()?;
+    extension.decode_row(&entry.node.name, fields)?;
+    entry.unreachable = fields.field()?;
     Ok(entry)
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::catalog::index::{Family, ServiceView, Subset, Target};
 
-fn view(catalog: &Store, service: &str) -> Arc<ServiceView> {
+fn view(catalog: &TestStore, service: &str) -> Arc<ServiceView> {
     let slot = catalog.reader.dns().service(service.as_bytes()).unwrap();
     slot.load().clone().unwrap()
 }
@@ -16,19 +16,19 @@ fn ids(subset: &Subset) -> Vec<&str> {
     instances.map(|view| view.id.as_str()).collect()
 }
 
-fn one(address: &str, tagged: &[(&str, &str)], node_address: &str) -> Store {
-    let mut catalog = Store::new();
+fn store_with_instance(address: &str, tagged: &[(&str, &str)], node_address: &str) -> TestStore {
+    let mut catalog = TestStore::new();
     let mut web = service("a", "web", &[], address);
     for (label, address) in tagged {
         web = with_tagged(web, label, address);
     }
-    catalog.change([registration(node("n1", node_address), Some(web), vec![])]);
+    catalog.apply_ok([registration(node("n1", node_address), Some(web), vec![])]);
     catalog
 }
 
 #[test]
-fn instances_are_in_order_of_their_records() {
-    let mut catalog = Store::new();
+fn instances_are_sorted_by_their_records() {
+    let mut catalog = TestStore::new();
     let instances = [
         ("host", "db.example.com"),
         ("v6", "2001:db8::1"),
@@ -47,7 +47,7 @@ fn instances_are_in_order_of_their_records() {
             _ => Status::Passing,
         };
         let checks = vec![check(id, Some(id), status)];
-        catalog.change([registration(node("n1", "10.0.0.200"), Some(own), checks)]);
+        catalog.apply_ok([registration(node("n1", "10.0.0.200"), Some(own), checks)]);
     }
     let view = view(&catalog, "web");
     let all = &view.all;
@@ -68,11 +68,11 @@ fn instances_are_in_order_of_their_records() {
 }
 
 #[test]
-fn those_left_out_are_counted_once() {
-    let mut catalog = Store::new();
+fn excluded_instances_are_counted_once() {
+    let mut catalog = TestStore::new();
     let mut register = |id: &str, address: &str, checks| {
         let own = Some(service(id, "web", &["x"], address));
-        catalog.change([registration(node("n1", "10.0.0.1"), own, checks)]);
+        catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, checks)]);
     };
     register("ok", "", vec![]);
     register(
@@ -98,17 +98,17 @@ fn those_left_out_are_counted_once() {
         assert_eq!(subset.registered(), 4);
     }
     let node_maintenance = vec![check("_node_maintenance", None, Status::Critical)];
-    catalog.change([on("n1", None, node_maintenance)]);
+    catalog.apply_ok([register_on("n1", None, node_maintenance)]);
     let all = &view(&catalog, "web").all;
     assert_eq!((all.maintenance, all.registered()), (4, 4));
 }
 
 #[test]
-fn a_name_whose_instances_all_fail_still_has_its_tags() {
-    let mut catalog = Store::new();
+fn service_with_only_failing_instances_keeps_its_tags() {
+    let mut catalog = TestStore::new();
     let own = Some(service("a", "web", &["Blue"], ""));
     let failing = vec![check("c", Some("a"), Status::Critical)];
-    catalog.change([registration(node("n1", "10.0.0.1"), own, failing)]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, failing)]);
     let view = view(&catalog, "web");
     assert_eq!(view.tagged(b"blue").unwrap().critical, 1);
     assert!(view.tagged(b"red").is_none());
@@ -117,9 +117,9 @@ fn a_name_whose_instances_all_fail_still_has_its_tags() {
 
 #[test]
 fn dotted_names_have_empty_non_terminals() {
-    let mut catalog = Store::new();
+    let mut catalog = TestStore::new();
     let own = Some(service("a", "web", &["V1.2.b"], ""));
-    catalog.change([registration(node("Rack.A.n1", "10.0.0.1"), own, vec![])]);
+    catalog.apply_ok([registration(node("Rack.A.n1", "10.0.0.1"), own, vec![])]);
     let dns = catalog.reader.dns();
     let web = view(&catalog, "web");
     for (suffix, expected) in [(&b"b"[..], true), (b"2.b", true), (b".b", false)] {
@@ -129,18 +129,18 @@ fn dotted_names_have_empty_non_terminals() {
     assert!(dns.is_node_suffix(b"n1") && dns.is_node_suffix(b"a.n1"));
     assert!(!dns.is_node_suffix(b"rack.a.n1") && !dns.is_node_suffix(b"1"));
     assert!(dns.is_tag(b"v1.2.b") && !dns.is_tag(b"b"));
-    catalog.change([deregister_node("rack.a.n1")]);
+    catalog.apply_ok([deregister_node("rack.a.n1")]);
     let dns = catalog.reader.dns();
     assert!(!dns.is_node_suffix(b"n1") && !dns.is_tag(b"v1.2.b"));
 }
 
 #[test]
-fn equal_addresses_are_known_as_possible_duplicates() {
-    let mut catalog = Store::new();
+fn equal_addresses_count_as_duplicates() {
+    let mut catalog = TestStore::new();
     let mut put = |id: &str, address: &str, status| {
         let own = Some(service(id, "web", &[], address));
         let checks = vec![check(id, Some(id), status)];
-        catalog.change([registration(node("n1", "10.0.0.1"), own, checks)]);
+        catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, checks)]);
         view(&catalog, "web").all.eligible(false).duplicates()
     };
     assert_eq!(put("a", "10.0.0.5", Status::Passing), 0);
@@ -153,30 +153,33 @@ fn equal_addresses_are_known_as_possible_duplicates() {
 }
 
 #[test]
-fn an_instance_without_an_address_has_its_nodes() {
-    let web = view(&one("", &[], "10.0.0.1"), "web");
+fn instance_without_address_uses_node_address() {
+    let web = view(&store_with_instance("", &[], "10.0.0.1"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.target, Target::Node);
     assert_eq!(instance.v4, Some([10, 0, 0, 1].into()));
     assert_eq!(instance.any(), Some([10, 0, 0, 1].into()));
-    let web = view(&one("", &[], "host.example"), "web");
+    let web = view(&store_with_instance("", &[], "host.example"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     let host = b"\x04host\x07example\0";
     assert_eq!(instance.target, Target::Host(host[..].into()));
     assert_eq!(instance.host(), Some(&b"\x04host\x07example\0"[..]));
-    let web = view(&one("", &[], ""), "web");
+    let web = view(&store_with_instance("", &[], ""), "web");
     assert_eq!(web.all.unencodable, 1);
 }
 
 #[test]
 fn tagged_addresses_override_the_address() {
     let tagged = [("lan_ipv4", "10.0.0.4"), ("lan_ipv6", "2001:db8::6")];
-    let web = view(&one("10.0.0.1", &tagged, "10.0.0.9"), "web");
+    let web = view(&store_with_instance("10.0.0.1", &tagged, "10.0.0.9"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.v4, Some([10, 0, 0, 4].into()));
     assert_eq!(instance.target, Target::V6("2001:db8::6".parse().unwrap()));
     assert_eq!(instance.v6, Some("2001:db8::6".parse().unwrap()));
-    let web = view(&one("2001:db8::1", &tagged[..1], "10.0.0.9"), "web");
+    let web = view(
+        &store_with_instance("2001:db8::1", &tagged[..1], "10.0.0.9"),
+        "web",
+    );
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.target, Target::V4([10, 0, 0, 4].into()));
     assert_eq!(instance.v6, Some("2001:db8::1".parse().unwrap()));
@@ -184,20 +187,27 @@ fn tagged_addresses_override_the_address() {
 
 #[test]
 fn mapped_addresses_are_ipv4() {
-    let web = view(&one("::ffff:10.0.0.1", &[], "10.0.0.9"), "web");
+    let web = view(
+        &store_with_instance("::ffff:10.0.0.1", &[], "10.0.0.9"),
+        "web",
+    );
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.target, Target::V4([10, 0, 0, 1].into()));
     assert_eq!(instance.family(), Family::V4);
 }
 
 #[test]
-fn a_slot_lives_until_its_name_goes() {
-    let mut catalog = one("", &[], "10.0.0.1");
+fn slot_lives_until_its_name_is_removed() {
+    let mut catalog = store_with_instance("", &[], "10.0.0.1");
     let slot = catalog.reader.dns().service(b"web").unwrap();
-    catalog.change([on("n1", Some(service("b", "WEB", &[], "")), vec![])]);
+    catalog.apply_ok([register_on(
+        "n1",
+        Some(service("b", "WEB", &[], "")),
+        vec![],
+    )]);
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 2);
     // Removed and re-added within one command, so readers never see the name missing.
-    catalog.change([
+    catalog.apply_ok([
         deregister_node("n1"),
         registration(
             node("n1", "10.0.0.2"),
@@ -208,35 +218,39 @@ fn a_slot_lives_until_its_name_goes() {
     let now = catalog.reader.dns().service(b"web").unwrap();
     assert!(Arc::ptr_eq(&slot, &now));
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 1);
-    catalog.change([deregister_service("n1", "a")]);
+    catalog.apply_ok([deregister_service("n1", "a")]);
     assert!(slot.load().is_none());
     assert!(catalog.reader.dns().service(b"web").is_none());
-    catalog.change([on("n1", Some(service("a", "web", &[], "")), vec![])]);
+    catalog.apply_ok([register_on(
+        "n1",
+        Some(service("a", "web", &[], "")),
+        vec![],
+    )]);
     let back = catalog.reader.dns().service(b"web").unwrap();
     assert!(!Arc::ptr_eq(&slot, &back) && slot.load().is_none());
 }
 
 #[test]
-fn an_output_alone_publishes_no_view() {
-    let mut catalog = Store::new();
+fn output_change_publishes_no_new_view() {
+    let mut catalog = TestStore::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
     let own = Some(service("a", "web", &[], ""));
-    catalog.change([registration(node("n1", "10.0.0.1"), own, checks)]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, checks)]);
     let before = view(&catalog, "web");
     let mut output = check("c", Some("a"), Status::Passing);
     output.output = "other".into();
-    catalog.change([on("n1", None, vec![output])]);
+    catalog.apply_ok([register_on("n1", None, vec![output])]);
     assert!(Arc::ptr_eq(&before, &view(&catalog, "web")));
 }
 
 #[test]
-fn node_views_carry_metadata_and_follow_the_node() {
-    let mut catalog = Store::new();
+fn node_view_has_metadata_and_tracks_node_changes() {
+    let mut catalog = TestStore::new();
     let mut own = node("N1", "10.0.0.1");
     own.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
     own.tagged_addresses
         .insert("lan_ipv6".into(), Address::from_text("2001:db8::1"));
-    catalog.change([registration(
+    catalog.apply_ok([registration(
         own,
         Some(service("a", "web", &[], "")),
         vec![],
@@ -247,7 +261,7 @@ fn node_views_carry_metadata_and_follow_the_node() {
     assert_eq!(*first.txt, [Box::from(&b"\x03k=v"[..])]);
     assert_eq!(first.any, Some("2001:db8::1".parse().unwrap()));
     assert_eq!(first.v4, Some([10, 0, 0, 1].into()));
-    catalog.change([registration(node("N1", "10.0.0.2"), None, vec![])]);
+    catalog.apply_ok([registration(node("N1", "10.0.0.2"), None, vec![])]);
     let second = slot.load().clone().unwrap();
     assert_eq!(second.v4, Some([10, 0, 0, 2].into()));
     let instance = Arc::clone(&view(&catalog, "web").all.eligible(false).instances()[0]);
@@ -255,19 +269,19 @@ fn node_views_carry_metadata_and_follow_the_node() {
 }
 
 #[test]
-fn a_lookup_does_not_wait_for_the_writer() {
-    let catalog = one("", &[], "10.0.0.1");
+fn lookup_does_not_wait_for_the_writer() {
+    let catalog = store_with_instance("", &[], "10.0.0.1");
     let dns = catalog.reader.dns();
     let (web, n1) = (dns.service(b"web").unwrap(), dns.node(b"n1").unwrap());
-    let _shards = (dns.services.hold(b"web"), dns.nodes.hold(b"n1"));
+    let _shards = (dns.services.lock_shard(b"web"), dns.nodes.lock_shard(b"n1"));
     assert!(Arc::ptr_eq(&dns.service(b"web").unwrap(), &web));
     assert!(Arc::ptr_eq(&dns.node(b"n1").unwrap(), &n1));
     assert!(dns.service(b"\xff").is_none() && dns.node(b"").is_none());
 }
 
 #[test]
-fn a_name_that_stays_is_found_while_others_come_and_go() {
-    let mut catalog = one("", &[], "10.0.0.1");
+fn stable_name_is_found_while_others_churn() {
+    let mut catalog = store_with_instance("", &[], "10.0.0.1");
     let (reader, stop) = (catalog.reader.clone(), Arc::new(AtomicBool::new(false)));
     let stopped = Arc::clone(&stop);
     let lookups = std::thread::spawn(move || {
@@ -283,8 +297,8 @@ fn a_name_that_stays_is_found_while_others_come_and_go() {
     for number in 0..500 {
         let other = format!("other-{number}");
         let own = Some(service("b", &other, &[], ""));
-        catalog.change([registration(node(&other, "10.0.0.2"), own, vec![])]);
-        catalog.change([deregister_node(&other)]);
+        catalog.apply_ok([registration(node(&other, "10.0.0.2"), own, vec![])]);
+        catalog.apply_ok([deregister_node(&other)]);
     }
     stop.store(true, Ordering::Relaxed);
     assert!(lookups.join().unwrap() > 0);

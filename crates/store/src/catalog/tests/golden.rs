@@ -8,7 +8,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use herald_types::{CheckDefinition, Rest};
+use herald_types::{CheckDefinition, PassthroughFields};
 
 use super::*;
 use crate::snapshot;
@@ -56,7 +56,7 @@ fn full_check() -> Check {
 fn commands() -> Vec<(&'static str, Command)> {
     let small = registration(node("n2", ""), None, Vec::new());
     let full = registration(full_node(), Some(full_service()), vec![full_check()]);
-    let own = on("n2", None, vec![check("serfHealth", None, Status::Passing)]);
+    let own = register_on("n2", None, vec![check("serfHealth", None, Status::Passing)]);
     let other = registration(
         node("n3", "::ffff:10.0.0.3"),
         Some(service("db", "db", &[], "")),
@@ -73,7 +73,10 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("register_small.command", vec![small]),
         ("register_several.command", vec![own, other]),
         ("deregister.command", gone),
-        ("locate.command", vec![locate("n2", 3), locate("none", 4)]),
+        (
+            "locate.command",
+            vec![set_coordinate("n2", 3), set_coordinate("none", 4)],
+        ),
     ];
     let command = |operations| Command {
         request,
@@ -88,8 +91,8 @@ fn commands() -> Vec<(&'static str, Command)> {
 /// Returns the kinds that were added later, which have their own files.
 fn later_commands() -> Vec<(&'static str, Command)> {
     let (mut service, mut check) = (full_service(), full_check());
-    service.rest = Rest::new(*b"\x81\xa4Tags\x90");
-    check.rest = Rest::new(*b"\x81\xa8Interval\xa310s");
+    service.passthrough = PassthroughFields::new(*b"\x81\xa4Tags\x90");
+    check.passthrough = PassthroughFields::new(*b"\x81\xa8Interval\xa310s");
     let registration = registration(full_node(), Some(service), vec![check]);
     let command = Command {
         request: 7,
@@ -100,19 +103,19 @@ fn later_commands() -> Vec<(&'static str, Command)> {
 
 /// Returns a catalog with these commands applied, from which an entry of each kind has been
 /// removed.
-fn catalog() -> Store {
-    let mut catalog = Store::new();
+fn catalog() -> TestStore {
+    let mut catalog = TestStore::new();
     for (_, command) in commands() {
         catalog.apply(command.operations);
     }
-    catalog.change([registration(
+    catalog.apply_ok([registration(
         node("n4", "10.0.0.4"),
         Some(service("old", "old", &["t"], "")),
         Vec::new(),
     )]);
-    catalog.change([locate("n4", 9)]);
-    catalog.change([deregister_node("n4")]);
-    catalog.change([on(
+    catalog.apply_ok([set_coordinate("n4", 9)]);
+    catalog.apply_ok([deregister_node("n4")]);
+    catalog.apply_ok([register_on(
         "n3",
         None,
         vec![check("_node_maintenance", None, Status::Critical)],
@@ -120,46 +123,46 @@ fn catalog() -> Store {
     catalog
 }
 
-fn snapshot_octets() -> Vec<u8> {
-    let mut octets = Vec::new();
-    snapshot::write(&catalog().reader.state(), &mut octets).unwrap();
-    octets
+fn snapshot_bytes() -> Vec<u8> {
+    let mut bytes = Vec::new();
+    snapshot::write(&catalog().reader.state(), &mut bytes).unwrap();
+    bytes
 }
 
 #[test]
-fn stored_commands_of_this_format_are_read() {
+fn golden_commands_round_trip() {
     for (file, expected) in commands().into_iter().chain(later_commands()) {
-        let octets = fs::read(path(file)).unwrap();
-        let command = decode(&octets).unwrap();
+        let bytes = fs::read(path(file)).unwrap();
+        let command = decode(&bytes).unwrap();
         assert_eq!(format!("{command:?}"), format!("{expected:?}"), "{file}");
         // Servers of one release write identical bytes, whichever of them is the leader.
-        assert_eq!(encode(&expected), octets, "{file}");
+        assert_eq!(encode(&expected), bytes, "{file}");
     }
 }
 
 #[test]
-fn a_snapshot_of_this_format_is_read() {
-    let octets = fs::read(path("catalog_with_changes.snapshot")).unwrap();
-    let state = snapshot::read(&mut &octets[..]).unwrap();
+fn golden_snapshot_round_trips() {
+    let bytes = fs::read(path("catalog_with_changes.snapshot")).unwrap();
+    let state = snapshot::read(&mut &bytes[..]).unwrap();
     let expected = catalog();
-    let mut restored = Store::new();
+    let mut restored = TestStore::new();
     restored.writer.install(state).unwrap();
-    let text = |catalog: &Store| format!("{:?}", catalog.reader.state());
+    let text = |catalog: &TestStore| format!("{:?}", catalog.reader.state());
     assert_eq!(text(&restored), text(&expected));
-    assert_eq!(snapshot_octets(), octets);
+    assert_eq!(snapshot_bytes(), bytes);
     // The digest must be stable too, since servers compare it.
     let digest = restored.reader.state().digest();
     assert_eq!(digest, 0x9532_5949_0b6e_d017);
 }
 
 #[test]
-fn a_snapshot_from_before_changes_were_counted_is_read_and_written_as_it_was() {
-    let octets = fs::read(path("catalog.snapshot")).unwrap();
-    let state = snapshot::read(&mut &octets[..]).unwrap();
+fn snapshot_without_change_counter_round_trips() {
+    let bytes = fs::read(path("catalog.snapshot")).unwrap();
+    let state = snapshot::read(&mut &bytes[..]).unwrap();
     assert_eq!(state.catalog.nodes().count(), 3);
     let mut written = Vec::new();
     snapshot::write(&state, &mut written).unwrap();
-    assert_eq!(written, octets);
+    assert_eq!(written, bytes);
 }
 
 #[test]
@@ -168,7 +171,7 @@ fn all_golden_files_exist() {
     let mut files: Vec<_> = commands
         .map(|(file, command)| (file, encode(&command).to_vec()))
         .collect();
-    files.push(("catalog_with_changes.snapshot", snapshot_octets()));
+    files.push(("catalog_with_changes.snapshot", snapshot_bytes()));
     fs::create_dir_all(path("")).unwrap();
     files.retain(|(file, _)| !path(file).exists());
     for (file, bytes) in &files {

@@ -26,7 +26,7 @@ fn keys() -> Vec<(&'static str, Scope)> {
         ("db", Scope::Catalog(Key::ServiceInstances(name("db")))),
         ("checks db", Scope::Catalog(Key::ServiceChecks(name("db")))),
         ("health db", Scope::Catalog(Key::ServiceHealth(name("db")))),
-        ("locations", Scope::from(Coordinates::below(""))),
+        ("locations", Scope::from(Coordinates::prefix_scope(""))),
         (
             "location n1",
             Scope::from(Coordinates::scope_of(&name("n1"))),
@@ -39,26 +39,26 @@ fn keys() -> Vec<(&'static str, Scope)> {
 }
 
 /// `web` runs on n1, `db` on n2; each has a check.
-fn catalog() -> Store {
-    let mut catalog = Store::new();
+fn catalog() -> TestStore {
+    let mut catalog = TestStore::new();
     for (number, service_name) in [("1", "web"), ("2", "db")] {
         let host = node(&format!("n{number}"), &format!("10.0.0.{number}"));
         let own = service(service_name, service_name, &["x"], "");
         let checks = vec![check(service_name, Some(service_name), Status::Passing)];
-        catalog.change([registration(host, Some(own), checks)]);
+        catalog.apply_ok([registration(host, Some(own), checks)]);
     }
     catalog
 }
 
 /// Returns the keys whose index `operation` advances, and asserts that exactly those are woken.
-fn moved(catalog: &mut Store, operation: Operation) -> Vec<&'static str> {
+fn advanced_keys(catalog: &mut TestStore, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();
     let mut watchers: Vec<_> = keys
         .iter()
         .map(|(_, key)| catalog.reader.watch(key))
         .collect();
-    let index = catalog.change([operation]);
+    let index = catalog.apply_ok([operation]);
     let after = catalog.reader.state();
     let mut moved = Vec::new();
     for ((text, key), watcher) in keys.iter().zip(&mut watchers) {
@@ -80,56 +80,59 @@ fn poll<F: Future>(future: F) -> Poll<F::Output> {
 }
 
 #[test]
-fn an_instance_moves_its_service_and_node() {
-    let new = on("n1", Some(service("web2", "web", &[], "")), vec![]);
+fn instance_change_advances_its_service_and_node() {
+    let new = register_on("n1", Some(service("web2", "web", &[], "")), vec![]);
     let expected = ["services", "node n1", "web", "health web"];
     let mut catalog = catalog();
-    assert_eq!(moved(&mut catalog, new), expected);
+    assert_eq!(advanced_keys(&mut catalog, new), expected);
     let mut changed = service("web2", "web", &[], "");
     changed.port = 81;
-    let changed = on("n1", Some(changed), vec![]);
-    assert_eq!(moved(&mut catalog, changed.clone()), expected);
-    assert_eq!(moved(&mut catalog, changed), [""; 0]);
+    let changed = register_on("n1", Some(changed), vec![]);
+    assert_eq!(advanced_keys(&mut catalog, changed.clone()), expected);
+    assert_eq!(advanced_keys(&mut catalog, changed), [""; 0]);
     let removed = deregister_service("n1", "web2");
-    assert_eq!(moved(&mut catalog, removed), expected);
+    assert_eq!(advanced_keys(&mut catalog, removed), expected);
 }
 
 #[test]
-fn a_check_moves_the_health_of_its_service_alone() {
+fn check_change_advances_only_its_own_service() {
     let mut catalog = catalog();
     let expected = ["checks", "checks n1", "checks web", "health web"];
-    let change = on(
+    let change = register_on(
         "n1",
         None,
         vec![check("web", Some("web"), Status::Critical)],
     );
-    assert_eq!(moved(&mut catalog, change.clone()), expected);
-    assert_eq!(moved(&mut catalog, change), [""; 0]);
-    assert_eq!(moved(&mut catalog, deregister_check("n1", "web")), expected);
-}
-
-#[test]
-fn a_node_check_moves_the_health_of_all_that_runs_there() {
-    let mut catalog = catalog();
-    let change = on("n1", None, vec![check("node", None, Status::Passing)]);
-    let expected = ["checks", "checks n1", "health web"];
-    assert_eq!(moved(&mut catalog, change), expected);
+    assert_eq!(advanced_keys(&mut catalog, change.clone()), expected);
+    assert_eq!(advanced_keys(&mut catalog, change), [""; 0]);
     assert_eq!(
-        moved(&mut catalog, deregister_check("n1", "node")),
+        advanced_keys(&mut catalog, deregister_check("n1", "web")),
         expected
     );
 }
 
 #[test]
-fn a_node_moves_the_instances_of_all_that_runs_there() {
+fn node_check_advances_health_of_all_its_services() {
+    let mut catalog = catalog();
+    let change = register_on("n1", None, vec![check("node", None, Status::Passing)]);
+    let expected = ["checks", "checks n1", "health web"];
+    assert_eq!(advanced_keys(&mut catalog, change), expected);
+    assert_eq!(
+        advanced_keys(&mut catalog, deregister_check("n1", "node")),
+        expected
+    );
+}
+
+#[test]
+fn node_change_advances_all_its_instances() {
     let mut catalog = catalog();
     let change = registration(node("n1", "10.0.0.9"), None, vec![]);
     let expected = ["nodes", "node n1", "web", "health web"];
-    assert_eq!(moved(&mut catalog, change), expected);
+    assert_eq!(advanced_keys(&mut catalog, change), expected);
 }
 
 #[test]
-fn an_instance_that_goes_takes_its_checks_out_of_every_view() {
+fn instance_removal_advances_check_indexes() {
     let mut catalog = catalog();
     let expected = [
         "services",
@@ -141,15 +144,15 @@ fn an_instance_that_goes_takes_its_checks_out_of_every_view() {
         "health web",
     ];
     assert_eq!(
-        moved(&mut catalog, deregister_service("n1", "web")),
+        advanced_keys(&mut catalog, deregister_service("n1", "web")),
         expected
     );
 }
 
 #[test]
-fn tags_show_in_the_checks_of_their_service() {
+fn tag_change_advances_check_indexes() {
     let mut catalog = catalog();
-    let change = on("n1", Some(service("web", "web", &["y"], "")), vec![]);
+    let change = register_on("n1", Some(service("web", "web", &["y"], "")), vec![]);
     let expected = [
         "services",
         "checks",
@@ -159,11 +162,11 @@ fn tags_show_in_the_checks_of_their_service() {
         "checks web",
         "health web",
     ];
-    assert_eq!(moved(&mut catalog, change), expected);
+    assert_eq!(advanced_keys(&mut catalog, change), expected);
 }
 
 #[test]
-fn a_node_that_goes_moves_everything_on_it() {
+fn node_removal_advances_everything_on_it() {
     let mut catalog = catalog();
     let expected = [
         "nodes",
@@ -175,69 +178,92 @@ fn a_node_that_goes_moves_everything_on_it() {
         "checks web",
         "health web",
     ];
-    assert_eq!(moved(&mut catalog, deregister_node("n1")), expected);
+    assert_eq!(advanced_keys(&mut catalog, deregister_node("n1")), expected);
 }
 
 #[test]
-fn a_coordinate_moves_only_what_shows_coordinates() {
+fn coordinate_advances_only_coordinate_indexes() {
     let mut catalog = catalog();
     let expected = ["locations", "location n1"];
-    assert_eq!(moved(&mut catalog, locate("n1", 1)), expected);
-    assert_eq!(moved(&mut catalog, locate("N1", 1)), [""; 0]);
-    assert_eq!(moved(&mut catalog, locate("n1", 2)), expected);
-    assert_eq!(moved(&mut catalog, locate("n9", 2)), [""; 0]);
+    assert_eq!(
+        advanced_keys(&mut catalog, set_coordinate("n1", 1)),
+        expected
+    );
+    assert_eq!(
+        advanced_keys(&mut catalog, set_coordinate("N1", 1)),
+        [""; 0]
+    );
+    assert_eq!(
+        advanced_keys(&mut catalog, set_coordinate("n1", 2)),
+        expected
+    );
+    assert_eq!(
+        advanced_keys(&mut catalog, set_coordinate("n9", 2)),
+        [""; 0]
+    );
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
     assert_eq!(entry.modify_index, Index(1));
-    let location = &state.coordinates.of(&name("n1")).unwrap().value;
-    assert_eq!(location.coordinate, located(name("n1"), 2).coordinate);
+    let location = &state.coordinates.for_node(&name("n1")).unwrap().value;
+    assert_eq!(location.coordinate, coordinate_at(name("n1"), 2).coordinate);
 }
 
 #[test]
-fn a_coordinate_goes_and_is_renamed_with_its_node() {
-    let mut catalog = Store::new();
-    let location = |catalog: &Store, node: &str| {
+fn coordinate_is_removed_and_renamed_with_its_node() {
+    let mut catalog = TestStore::new();
+    let location = |catalog: &TestStore, node: &str| {
         let state = catalog.reader.state();
-        Some(state.coordinates.of(&name(node))?.value.coordinate.vector[0])
+        Some(
+            state
+                .coordinates
+                .for_node(&name(node))?
+                .value
+                .coordinate
+                .vector[0],
+        )
     };
-    catalog.change([registration(
+    catalog.apply_ok([registration(
         node_with_id("n1", "10.0.0.1", 1),
         None,
         vec![],
     )]);
-    catalog.change([locate("n1", 3)]);
-    let renamed = catalog.change([registration(
+    catalog.apply_ok([set_coordinate("n1", 3)]);
+    let renamed = catalog.apply_ok([registration(
         node_with_id("n2", "10.0.0.1", 1),
         None,
         vec![],
     )]);
     assert_eq!(location(&catalog, "n2"), Some(3.0));
     for key in [
-        Scope::from(Coordinates::below("")),
+        Scope::from(Coordinates::prefix_scope("")),
         Scope::from(Coordinates::scope_of(&name("n1"))),
         Scope::from(Coordinates::scope_of(&name("n2"))),
     ] {
         assert_eq!(catalog.index(&key), renamed);
     }
-    let gone = catalog.change([deregister_node("n2")]);
+    let gone = catalog.apply_ok([deregister_node("n2")]);
     assert_eq!(
         catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))),
         gone
     );
-    catalog.change([registration(node("n2", "10.0.0.1"), None, vec![])]);
+    catalog.apply_ok([registration(node("n2", "10.0.0.1"), None, vec![])]);
     assert_eq!(location(&catalog, "n2"), None);
 }
 
 #[test]
-fn a_missing_service_has_the_extinction_index_or_that_of_the_table() {
-    let mut catalog = Store::new();
+fn missing_service_has_extinction_or_table_index() {
+    let mut catalog = TestStore::new();
     let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
     assert_eq!(catalog.index(&missing), Index(1));
-    catalog.change([registration(node("n1", "10.0.0.1"), None, vec![])]);
-    catalog.change([on("n1", Some(service("a", "web", &[], "")), vec![])]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), None, vec![])]);
+    catalog.apply_ok([register_on(
+        "n1",
+        Some(service("a", "web", &[], "")),
+        vec![],
+    )]);
     assert_eq!(catalog.index(&missing), Index(2));
-    let gone = catalog.change([deregister_service("n1", "a")]);
-    catalog.change([on("n1", Some(service("b", "db", &[], "")), vec![])]);
+    let gone = catalog.apply_ok([deregister_service("n1", "a")]);
+    catalog.apply_ok([register_on("n1", Some(service("b", "db", &[], "")), vec![])]);
     assert_eq!(catalog.index(&missing), gone);
     assert_eq!(
         catalog.index(&Scope::Catalog(Key::ServiceHealth(name("web")))),
@@ -246,7 +272,7 @@ fn a_missing_service_has_the_extinction_index_or_that_of_the_table() {
 }
 
 #[test]
-fn a_service_in_another_case_is_the_same_key() {
+fn service_key_ignores_case() {
     let catalog = catalog();
     let (lower, upper) = (name("web"), name("WEB"));
     assert_eq!(

@@ -17,16 +17,16 @@ use herald_types::{
 };
 
 use super::{Deregistration, Operation as Change, Registration, WatchKey as Key};
-use crate::coordinate::{Coordinates, Location};
+use crate::coordinate::{Coordinates, NodeCoordinate};
 use crate::{Command, Operation, Outcome, Reader, Scope, Writer, open_server};
 
 /// A store whose log the test writes directly.
-struct Store {
+struct TestStore {
     writer: Writer,
     reader: Reader,
 }
 
-impl Store {
+impl TestStore {
     fn new() -> Self {
         let (writer, reader) = open_server();
         Self { writer, reader }
@@ -43,7 +43,7 @@ impl Store {
     }
 
     /// Applies operations that must not be rejected.
-    fn change<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
+    fn apply_ok<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
         match self.apply(operations.into()) {
             Outcome::Applied { index, .. } => index,
             Outcome::Refused(refusal) => panic!("{refusal}"),
@@ -91,7 +91,7 @@ fn service(id: &str, name: &str, tags: &[&str], address: &str) -> Service {
         },
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
@@ -115,7 +115,7 @@ fn check(id: &str, service: Option<&str>, status: Status) -> Check {
         service_id: service.map(|id| id.parse().unwrap()),
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     }
 }
 
@@ -129,7 +129,7 @@ fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) -> Ope
 }
 
 /// Builds a registration that leaves the node unchanged.
-fn on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operation {
+fn register_on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operation {
     Operation::Catalog(Change::Register(Box::new(Registration {
         node: node(node_name, ""),
         skip_node_update: true,
@@ -139,14 +139,14 @@ fn on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operatio
 }
 
 /// Returns a coordinate for `node` that is `seconds` away from the origin.
-fn located(node: NodeName, seconds: u8) -> Location {
-    let mut coordinate = Coordinate::START;
+fn coordinate_at(node: NodeName, seconds: u8) -> NodeCoordinate {
+    let mut coordinate = Coordinate::ORIGIN;
     coordinate.vector[0] = seconds.into();
-    Location { node, coordinate }
+    NodeCoordinate { node, coordinate }
 }
 
-fn locate(node: &str, seconds: u8) -> Operation {
-    Operation::Coordinate(vec![located(name(node), seconds)])
+fn set_coordinate(node: &str, seconds: u8) -> Operation {
+    Operation::Coordinate(vec![coordinate_at(name(node), seconds)])
 }
 
 fn deregister_node(node: &str) -> Operation {

@@ -46,31 +46,31 @@ struct ModelNode {
     services: BTreeMap<ServiceId, Service>,
     checks: BTreeMap<CheckId, Check>,
     location: Option<Coordinate>,
-    doubted: bool,
+    unreachable: bool,
 }
 
 impl Model {
     /// Returns whether the command was applied.
     fn apply(&mut self, operations: &[Operation]) -> bool {
         let before = self.clone();
-        let done = operations.iter().all(|operation| match operation {
+        let applied = operations.iter().all(|operation| match operation {
             Operation::Catalog(Change::Register(registration)) => self.register(registration),
-            Operation::Catalog(Change::Deregister(what)) => self.deregister(what),
+            Operation::Catalog(Change::Deregister(target)) => self.deregister(target),
             Operation::Coordinate(locations) => self.locate(locations),
-            Operation::Catalog(Change::Own(name, id)) => self.owns(*id, name),
-            Operation::Catalog(Change::Doubt(name, doubted)) => {
+            Operation::Catalog(Change::CheckOwnership(name, id)) => self.owns(*id, name),
+            Operation::Catalog(Change::SetUnreachable(name, unreachable)) => {
                 let entry = self.0.get_mut(name);
                 if let Some(entry) = entry {
-                    entry.doubted = *doubted;
+                    entry.unreachable = *unreachable;
                 }
                 true
             }
             other => unreachable!("{other:?} is no operation of this model"),
         });
-        if !done {
+        if !applied {
             *self = before;
         }
-        done
+        applied
     }
 
     fn register(&mut self, registration: &Registration) -> bool {
@@ -116,14 +116,14 @@ impl Model {
         let from = renamed.unwrap_or_else(|| node.name.clone());
         let kept = self.0.remove(&from);
         self.0.remove(&node.name);
-        let kept = kept.map(|e| (e.services, e.checks, e.location, e.doubted));
-        let (services, checks, location, doubted) = kept.unwrap_or_default();
+        let kept = kept.map(|e| (e.services, e.checks, e.location, e.unreachable));
+        let (services, checks, location, unreachable) = kept.unwrap_or_default();
         let entry = ModelNode {
             node: node.clone(),
             services,
             checks,
             location,
-            doubted,
+            unreachable,
         };
         self.0.insert(node.name.clone(), entry);
         true
@@ -141,13 +141,13 @@ impl Model {
     /// Returns whether `node`, known under another name, takes over the name of a dead node, which
     /// is then removed.
     fn is_taken_over(&self, node: &Node) -> bool {
-        let elsewhere =
+        let has_other_name =
             |entry: &ModelNode| entry.node.id == node.id && entry.node.name != node.name;
-        node.id.is_some() && self.0.contains_key(&node.name) && self.0.values().any(elsewhere)
+        node.id.is_some() && self.0.contains_key(&node.name) && self.0.values().any(has_other_name)
     }
 
-    fn deregister(&mut self, what: &Deregistration) -> bool {
-        match what {
+    fn deregister(&mut self, target: &Deregistration) -> bool {
+        match target {
             Deregistration::Node(name) => drop(self.0.remove(name)),
             Deregistration::Service(name, id) => {
                 if let Some(entry) = self.0.get_mut(name) {
@@ -166,8 +166,8 @@ impl Model {
         true
     }
 
-    fn locate(&mut self, locations: &[Location]) -> bool {
-        for Location { node, coordinate } in locations {
+    fn locate(&mut self, locations: &[NodeCoordinate]) -> bool {
+        for NodeCoordinate { node, coordinate } in locations {
             if let Some(entry) = self.0.get_mut(node) {
                 entry.location = Some(*coordinate);
             }
@@ -176,10 +176,10 @@ impl Model {
     }
 
     /// Renders what a read of `key` returns.
-    fn seen(&self, key: &Scope) -> Vec<String> {
+    fn render(&self, key: &Scope) -> Vec<String> {
         let mut lines = Vec::new();
         for entry in self.0.values() {
-            entry.show(key, &mut lines);
+            entry.render(key, &mut lines);
         }
         lines
     }
@@ -196,7 +196,7 @@ impl Model {
 }
 
 impl ModelNode {
-    fn show(&self, key: &Scope, lines: &mut Vec<String>) {
+    fn render(&self, key: &Scope, lines: &mut Vec<String>) {
         let mut show = |value: &dyn Debug| lines.push(format!("{} {value:?}", self.node.name));
         let of_service = |name: &ServiceName| {
             let name = name.clone();
@@ -223,7 +223,7 @@ impl ModelNode {
             Scope::Catalog(Key::NodeServices(_) | Key::NodeChecks(_)) => {}
             Scope::Names(names) => {
                 if [
-                    Coordinates::below(""),
+                    Coordinates::prefix_scope(""),
                     Coordinates::scope_of(&self.node.name),
                 ]
                 .contains(names)
@@ -240,7 +240,7 @@ impl ModelNode {
             Scope::Catalog(Key::ServiceHealth(name)) => of_service(name).for_each(|service| {
                 let own: Vec<_> = checks_of(Some(&service.id)).collect();
                 let nodes: Vec<_> = checks_of(None).collect();
-                show(&(&self.node, self.doubted, service, own, nodes));
+                show(&(&self.node, self.unreachable, service, own, nodes));
             }),
         }
     }
@@ -252,7 +252,7 @@ pub(super) fn keys() -> Vec<Scope> {
         Scope::Catalog(Key::Services),
         Scope::Catalog(Key::Checks),
     ];
-    keys.push(Scope::from(Coordinates::below("")));
+    keys.push(Scope::from(Coordinates::prefix_scope("")));
     for node in NODES.map(name::<NodeName>) {
         keys.push(Scope::Catalog(Key::NodeServices(node.clone())));
         keys.push(Scope::Catalog(Key::NodeChecks(node.clone())));
@@ -280,7 +280,7 @@ fn exists(state: &State, key: &Scope) -> bool {
             names.is_prefix
                 || state
                     .coordinates
-                    .get(str::from_utf8(&names.text).unwrap())
+                    .get(str::from_utf8(&names.name).unwrap())
                     .is_some()
         }
     }
@@ -341,27 +341,32 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             })))
         },
     );
-    let what = (
+    let target = (
         select(&NODES[..]),
         select(&IDS[..]),
         select(&CHECKS[..]),
         0..5,
     );
-    let deregister = what.prop_map(|(node, id, check, kind)| match kind {
+    let deregister = target.prop_map(|(node, id, check, kind)| match kind {
         0 => deregister_node(node),
         1 | 2 => deregister_service(node, id),
         _ => deregister_check(node, check),
     });
     // Each node once, as with the checks.
-    let places = prop::collection::btree_map(select(&NODES[..]).prop_map(name), 0..3_u8, 1..3);
-    let locate = places.prop_map(|places| {
-        let places = places.into_iter();
-        Operation::Coordinate(places.map(|(node, place)| located(node, place)).collect())
+    let positions = prop::collection::btree_map(select(&NODES[..]).prop_map(name), 0..3_u8, 1..3);
+    let locate = positions.prop_map(|positions| {
+        let positions = positions.into_iter();
+        Operation::Coordinate(
+            positions
+                .map(|(node, position)| coordinate_at(node, position))
+                .collect(),
+        )
     });
-    let doubt = (select(&NODES[..]), any::<bool>());
-    let doubt =
-        doubt.prop_map(|(node, doubted)| Operation::Catalog(Change::Doubt(name(node), doubted)));
-    prop_oneof![8 => register, 2 => deregister, 1 => locate, 1 => doubt]
+    let set_unreachable = (select(&NODES[..]), any::<bool>());
+    let set_unreachable = set_unreachable.prop_map(|(node, unreachable)| {
+        Operation::Catalog(Change::SetUnreachable(name(node), unreachable))
+    });
+    prop_oneof![8 => register, 2 => deregister, 1 => locate, 1 => set_unreachable]
 }
 
 pub(super) fn any_log() -> impl Strategy<Value = Vec<Vec<Operation>>> {
@@ -384,9 +389,12 @@ fn check_contents(state: &State, model: &Model) {
         let of_node = entry.node_checks().map(|c| text(&c.check));
         let wanted = expected.checks.values().filter(|c| c.service_id.is_none());
         assert!(of_node.eq(wanted.map(|c| text(c))));
-        let location = state.coordinates.of(&entry.node.name).map(|row| &row.value);
+        let location = state
+            .coordinates
+            .for_node(&entry.node.name)
+            .map(|row| &row.value);
         assert_eq!(location.map(|found| found.coordinate), expected.location);
-        assert_eq!(entry.doubted, expected.doubted);
+        assert_eq!(entry.unreachable, expected.unreachable);
         for instance in entry.instances() {
             assert!(instance.node.same_spelling(&entry.node.name));
             let id = Some(&instance.service.id);
@@ -409,7 +417,7 @@ fn check_contents(state: &State, model: &Model) {
 }
 
 /// Checks the running totals against a full count.
-fn check_tally(state: &State, model: &Model) {
+fn check_totals(state: &State, model: &Model) {
     assert_eq!(state.catalog.node_count(), model.0.len());
     assert_eq!(
         state.catalog.service_count(),
@@ -419,18 +427,21 @@ fn check_tally(state: &State, model: &Model) {
         state.catalog.instance_count(),
         model.services().count() as u64
     );
-    let doubted = model.0.values().filter(|entry| entry.doubted);
-    assert_eq!(state.catalog.doubted_count(), doubted.count() as u64);
+    let unreachable = model.0.values().filter(|entry| entry.unreachable);
+    assert_eq!(
+        state.catalog.unreachable_count(),
+        unreachable.count() as u64
+    );
     for status in [Status::Passing, Status::Warning, Status::Critical] {
         let checks = model.0.values().flat_map(|entry| entry.checks.values());
         let expected = checks.filter(|check| check.status == status).count() as u64;
         assert_eq!(state.catalog.check_count(status), expected, "{status:?}");
     }
-    assert_eq!(state.catalog.octets(), octets(state));
+    assert_eq!(state.catalog.bytes(), total_bytes(state));
 }
 
 /// Sums the sizes of all entries of a state.
-fn octets(state: &State) -> u64 {
+fn total_bytes(state: &State) -> u64 {
     let nodes = state.catalog.nodes().map(|entry| {
         let instances = entry.instances().map(|it| size::of_instance(&it.service));
         let checks = entry.checks().map(|it| size::of_check(&it.check));
@@ -461,7 +472,7 @@ fn check_services(state: &State, model: &Model) {
     }
 }
 
-fn check_index(catalog: &Store, model: &Model) {
+fn check_index(catalog: &TestStore, model: &Model) {
     let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
     for tag in TAGS.map(str::to_ascii_lowercase) {
         let used = model.services().any(|service| service.has_tag(&tag));
@@ -485,7 +496,7 @@ fn check_index(catalog: &Store, model: &Model) {
     }
 }
 
-pub(super) fn check_views(catalog: &Store) {
+pub(super) fn check_views(catalog: &TestStore) {
     let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
     assert_eq!(dns.nodes.len(), state.catalog.nodes().count());
     assert_eq!(dns.services.len(), state.catalog.services().count());
@@ -502,7 +513,7 @@ pub(super) fn check_views(catalog: &Store) {
         let slot = dns.service(&entry.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let view = slot.load().clone().unwrap();
-        let fresh = entry.view(|name| state.catalog.nodes.get(name));
+        let fresh = entry.build_view(|name| state.catalog.nodes.get(name));
         assert_eq!(format!("{view:?}"), format!("{fresh:?}"));
         check_subset(&view.all);
         for (_, subset) in view.subsets() {
@@ -533,8 +544,8 @@ fn check_subset(subset: &Subset) {
         for warning in [false, true] {
             let range = subset.eligible(false).range(family, warning);
             let inside = |v: &InstanceView| v.family() == family && v.warning == warning;
-            for (place, view) in all.iter().enumerate() {
-                assert_eq!(range.contains(&place), inside(view));
+            for (position, view) in all.iter().enumerate() {
+                assert_eq!(range.contains(&position), inside(view));
             }
         }
     }
@@ -544,8 +555,10 @@ fn check_subset(subset: &Subset) {
             || left.v6.is_some() && left.v6 == right.v6
             || left.family() == Family::Host && host(left) == host(right)
     };
-    let later = |(place, view): &(usize, &&Arc<InstanceView>)| {
-        all.iter().take(*place).any(|before| shares(before, view))
+    let later = |(position, view): &(usize, &&Arc<InstanceView>)| {
+        all.iter()
+            .take(*position)
+            .any(|before| shares(before, view))
     };
     let duplicates = all.iter().enumerate().filter(later).count();
     assert!(duplicates == 0 || subset.eligible(false).duplicates() > 0);
@@ -555,7 +568,7 @@ fn check_subset(subset: &Subset) {
 }
 
 /// Applies `operations` as one command, and checks that each index advances when its data changes.
-fn step(catalog: &mut Store, model: &mut Model, operations: Vec<Operation>) {
+fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) {
     let keys = keys();
     let (old, old_model) = (catalog.reader.state(), model.clone());
     // An entry that is added and removed within one command advances indexes without a visible
@@ -566,19 +579,19 @@ fn step(catalog: &mut Store, model: &mut Model, operations: Vec<Operation>) {
             (one.service.is_none() || one.checks.is_empty()) && !taken_over
         }
         [
-            Operation::Catalog(Change::Deregister(_) | Change::Doubt(..))
+            Operation::Catalog(Change::Deregister(_) | Change::SetUnreachable(..))
             | Operation::Coordinate(_),
         ] => true,
         _ => false,
     };
-    let done = model.apply(&operations);
+    let applied = model.apply(&operations);
     let outcome = catalog.apply(operations);
-    assert_eq!(matches!(outcome, Outcome::Applied { .. }), done);
+    assert_eq!(matches!(outcome, Outcome::Applied { .. }), applied);
     let new = catalog.reader.state();
     for key in keys {
         let (before, after) = (old.index_of(&key), new.index_of(&key));
         assert!(before <= after, "{key:?} goes backwards");
-        if old_model.seen(&key) != model.seen(&key) {
+        if old_model.render(&key) != model.render(&key) {
             assert_eq!(after, new.applied(), "{key:?} changed and does not move");
         } else if single && exists(&old, &key) && exists(&new, &key) {
             assert_eq!(before, after, "{key:?} moves without a change");
@@ -590,13 +603,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_state_is_that_of_a_naive_model(log in any_log()) {
-        let (mut catalog, mut model) = (Store::new(), Model::default());
+    fn state_matches_naive_model(log in any_log()) {
+        let (mut catalog, mut model) = (TestStore::new(), Model::default());
         for operations in log {
             step(&mut catalog, &mut model, operations);
             let state = catalog.reader.state();
             check_contents(&state, &model);
-            check_tally(&state, &model);
+            check_totals(&state, &model);
             check_services(&state, &model);
             check_index(&catalog, &model);
             check_views(&catalog);
@@ -604,8 +617,8 @@ proptest! {
     }
 
     #[test]
-    fn one_log_gives_one_state_however_it_is_cut(log in any_log(), batch in 1..9_usize) {
-        let (mut whole, mut cut) = (Store::new(), Store::new());
+    fn state_is_independent_of_batching(log in any_log(), batch in 1..9_usize) {
+        let (mut whole, mut cut) = (TestStore::new(), TestStore::new());
         let commands: Vec<_> = log
             .into_iter()
             .zip(1..)
@@ -619,13 +632,13 @@ proptest! {
         }
         check_views(&whole);
         prop_assert_eq!(outcomes, others);
-        let text = |catalog: &Store| format!("{:?}", catalog.reader.state());
+        let text = |catalog: &TestStore| format!("{:?}", catalog.reader.state());
         prop_assert_eq!(text(&whole), text(&cut));
     }
 
     #[test]
-    fn a_repeated_registration_moves_nothing(log in any_log(), last in any_operation()) {
-        let mut catalog = Store::new();
+    fn repeated_registration_advances_no_index(log in any_log(), last in any_operation()) {
+        let mut catalog = TestStore::new();
         for operations in log {
             catalog.apply(operations);
         }
@@ -639,10 +652,10 @@ proptest! {
     }
 
     #[test]
-    fn big_services_are_kept_up_too(
+    fn views_of_large_services_stay_correct(
         changes in vec((0..400_u16, 0..5_u8, select(&[Status::Passing, Status::Warning, Status::Critical][..])), 1..200),
     ) {
-        let mut catalog = Store::new();
+        let mut catalog = TestStore::new();
         let address = |number: u16| format!("10.0.{}.{}", number % 3, number / 4);
         let put = |number: u16, status| {
             let id = format!("i{number}");
@@ -656,10 +669,10 @@ proptest! {
             let host = format!("n{}", number % 50);
             let operation = match kind {
                 0 => deregister_service(&host, &format!("i{number}")),
-                1 => on(&host, None, vec![check("node", None, status)]),
+                1 => register_on(&host, None, vec![check("node", None, status)]),
                 _ => put(number, status),
             };
-            catalog.change([operation]);
+            catalog.apply_ok([operation]);
         }
         check_views(&catalog);
     }

@@ -3,10 +3,10 @@
 use herald_types::NodeName;
 
 use super::*;
-use crate::catalog::Refusal;
+use crate::catalog::CatalogError;
 use crate::catalog::state::AddressOwner;
 
-fn ids(catalog: &Store, service: &str) -> Vec<String> {
+fn ids(catalog: &TestStore, service: &str) -> Vec<String> {
     let state = catalog.reader.state();
     let Some(entry) = state.catalog.service(&name(service)) else {
         return Vec::new();
@@ -18,11 +18,11 @@ fn ids(catalog: &Store, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn lists_are_in_order_of_node_and_id() {
-    let mut catalog = Store::new();
+fn instances_are_sorted_by_node_and_id() {
+    let mut catalog = TestStore::new();
     for (node_name, id) in [("n2", "a"), ("N1", "b"), ("n1", "A"), ("n10", "c")] {
         let service = service(id, "web", &[], "");
-        catalog.change([registration(
+        catalog.apply_ok([registration(
             node(node_name, "10.0.0.1"),
             Some(service),
             vec![],
@@ -32,18 +32,22 @@ fn lists_are_in_order_of_node_and_id() {
 }
 
 #[test]
-fn the_node_is_replaced_whole_unless_it_is_skipped() {
-    let mut catalog = Store::new();
+fn node_is_replaced_unless_update_is_skipped() {
+    let mut catalog = TestStore::new();
     let mut full = node("n1", "10.0.0.1");
     full.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
-    catalog.change([registration(full, None, vec![])]);
-    catalog.change([on("n1", Some(service("a", "web", &[], "")), vec![])]);
+    catalog.apply_ok([registration(full, None, vec![])]);
+    catalog.apply_ok([register_on(
+        "n1",
+        Some(service("a", "web", &[], "")),
+        vec![],
+    )]);
     let state = catalog.reader.state();
     assert_eq!(
         state.catalog.node(&name("n1")).unwrap().node.meta.get("k"),
         Some("v")
     );
-    catalog.change([registration(node("n1", "10.0.0.2"), None, vec![])]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.2"), None, vec![])]);
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
     assert!(entry.node.meta.is_empty());
@@ -55,22 +59,22 @@ fn the_node_is_replaced_whole_unless_it_is_skipped() {
 }
 
 #[test]
-fn a_skipped_node_that_is_missing_is_created() {
-    let mut catalog = Store::new();
-    catalog.change([on("n1", None, vec![])]);
+fn missing_node_is_created_despite_skip_node_update() {
+    let mut catalog = TestStore::new();
+    catalog.apply_ok([register_on("n1", None, vec![])]);
     assert!(catalog.reader.catalog().node(&name("N1")).is_some());
 }
 
 #[test]
-fn a_known_id_under_another_name_renames_the_node() {
-    let mut catalog = Store::new();
+fn known_id_with_new_name_renames_the_node() {
+    let mut catalog = TestStore::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
-    catalog.change([registration(
+    catalog.apply_ok([registration(
         node_with_id("old", "10.0.0.1", 1),
         Some(service("a", "web", &[], "")),
         checks,
     )]);
-    catalog.change([registration(
+    catalog.apply_ok([registration(
         node_with_id("new", "10.0.0.1", 1),
         None,
         vec![],
@@ -91,19 +95,21 @@ fn a_known_id_under_another_name_renames_the_node() {
 }
 
 #[test]
-fn the_name_of_a_node_that_is_alive_cannot_be_taken() {
-    let mut catalog = Store::new();
+fn name_of_live_node_cannot_be_taken() {
+    let mut catalog = TestStore::new();
     let alive = vec![check("serfHealth", None, Status::Passing)];
-    catalog.change([registration(node_with_id("n1", "10.0.0.1", 1), None, alive)]);
+    catalog.apply_ok([registration(node_with_id("n1", "10.0.0.1", 1), None, alive)]);
     let thief = registration(node_with_id("N1", "10.0.0.2", 2), None, vec![]);
     let outcome = catalog.apply(vec![thief.clone()]);
     assert!(matches!(
         outcome,
-        Outcome::Refused(crate::Refusal::Catalog(Refusal::NodeNameTaken { .. }))
+        Outcome::Refused(crate::StoreError::Catalog(
+            CatalogError::NodeNameTaken { .. }
+        ))
     ));
     let dead = vec![check("serfHealth", None, Status::Critical)];
-    catalog.change([on("n1", None, dead)]);
-    catalog.change([thief]);
+    catalog.apply_ok([register_on("n1", None, dead)]);
+    catalog.apply_ok([thief]);
     let state = catalog.reader.state();
     assert_eq!(
         state.catalog.node(&name("n1")).unwrap().node.name.as_str(),
@@ -113,15 +119,15 @@ fn the_name_of_a_node_that_is_alive_cannot_be_taken() {
 }
 
 #[test]
-fn a_new_spelling_of_a_name_is_kept() {
-    let mut catalog = Store::new();
-    catalog.change([registration(
+fn new_letter_case_of_a_name_is_stored() {
+    let mut catalog = TestStore::new();
+    catalog.apply_ok([registration(
         node("n1", "10.0.0.1"),
         Some(service("a", "web", &["Blue"], "")),
         vec![],
     )]);
     let other = Some(service("A", "WEB", &["BLUE"], ""));
-    catalog.change([registration(node("N1", "10.0.0.1"), other, vec![])]);
+    catalog.apply_ok([registration(node("N1", "10.0.0.1"), other, vec![])]);
     let state = catalog.reader.state();
     assert_eq!(ids(&catalog, "web"), ["N1/A"]);
     let entry = state.catalog.service(&name("web")).unwrap();
@@ -136,8 +142,8 @@ fn a_new_spelling_of_a_name_is_kept() {
 }
 
 #[test]
-fn an_equal_registration_changes_nothing() {
-    let mut catalog = Store::new();
+fn identical_registration_changes_nothing() {
+    let mut catalog = TestStore::new();
     let same = || {
         registration(
             node("n1", "10.0.0.1"),
@@ -148,8 +154,8 @@ fn an_equal_registration_changes_nothing() {
             ],
         )
     };
-    catalog.change([same()]);
-    assert_eq!(catalog.change([same()]), Index(2));
+    catalog.apply_ok([same()]);
+    assert_eq!(catalog.apply_ok([same()]), Index(2));
     let state = catalog.reader.state();
     let instance = state
         .catalog
@@ -168,15 +174,15 @@ fn an_equal_registration_changes_nothing() {
 }
 
 #[test]
-fn a_check_without_its_service_refuses_the_whole_command() {
-    let mut catalog = Store::new();
+fn check_without_its_service_rejects_the_whole_command() {
+    let mut catalog = TestStore::new();
     let bad = vec![check("c", Some("missing"), Status::Passing)];
     let outcome = catalog.apply(vec![
         registration(node("n1", "10.0.0.1"), None, vec![]),
         registration(node("n2", "10.0.0.2"), None, bad),
     ]);
     let node = "n2".to_owned();
-    let refusal = Refusal::MissingService { node };
+    let refusal = CatalogError::MissingService { node };
     let text = "failed inserting check: Missing service registration on node \"n2\"";
     assert_eq!(refusal.to_string(), text);
     assert_eq!(outcome, Outcome::Refused(refusal.into()));
@@ -187,24 +193,24 @@ fn a_check_without_its_service_refuses_the_whole_command() {
 }
 
 #[test]
-fn what_goes_takes_its_checks_along() {
-    let mut catalog = Store::new();
+fn deregistration_removes_dependent_checks() {
+    let mut catalog = TestStore::new();
     let checks = vec![
         check("c1", Some("a"), Status::Passing),
         check("c2", None, Status::Passing),
     ];
     let service = Some(service("a", "web", &[], "10.0.0.9"));
-    catalog.change([registration(node("n1", "10.0.0.1"), service, checks)]);
-    catalog.change([deregister_service("N1", "A")]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), service, checks)]);
+    catalog.apply_ok([deregister_service("N1", "A")]);
     let state = catalog.reader.state();
     let checks: Vec<_> = state.catalog.checks_in(None).collect();
     assert_eq!(checks.len(), 1);
     assert_eq!(checks[0].1.check.id.as_str(), "c2");
     assert_eq!(state.catalog.services().count(), 0);
     assert_eq!(state.catalog.owner_of([10, 0, 0, 9].into()), None);
-    catalog.change([deregister_check("n1", "C2")]);
+    catalog.apply_ok([deregister_check("n1", "C2")]);
     assert_eq!(catalog.reader.catalog().checks_in(None).count(), 0);
-    catalog.change([deregister_node("n1")]);
+    catalog.apply_ok([deregister_node("n1")]);
     assert_eq!(catalog.reader.catalog().nodes().count(), 0);
     assert_eq!(
         catalog.reader.catalog().owner_of([10, 0, 0, 1].into()),
@@ -213,10 +219,10 @@ fn what_goes_takes_its_checks_along() {
 }
 
 #[test]
-fn removing_what_is_not_there_changes_nothing() {
-    let mut catalog = Store::new();
-    catalog.change([registration(node("n1", "10.0.0.1"), None, vec![])]);
-    catalog.change([
+fn removing_a_missing_entry_changes_nothing() {
+    let mut catalog = TestStore::new();
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), None, vec![])]);
+    catalog.apply_ok([
         deregister_node("other"),
         deregister_service("n1", "a"),
         deregister_check("n1", "c"),
@@ -225,12 +231,16 @@ fn removing_what_is_not_there_changes_nothing() {
 }
 
 #[test]
-fn a_service_id_under_another_name_moves_with_its_checks() {
-    let mut catalog = Store::new();
+fn instance_moves_to_new_service_name_with_its_checks() {
+    let mut catalog = TestStore::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
     let web = Some(service("a", "web", &[], ""));
-    catalog.change([registration(node("n1", "10.0.0.1"), web, checks)]);
-    catalog.change([on("n1", Some(service("a", "api", &[], "")), vec![])]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), web, checks)]);
+    catalog.apply_ok([register_on(
+        "n1",
+        Some(service("a", "api", &[], "")),
+        vec![],
+    )]);
     assert!(ids(&catalog, "web").is_empty());
     assert_eq!(ids(&catalog, "api"), ["n1/a"]);
     let state = catalog.reader.state();
@@ -244,14 +254,14 @@ fn a_service_id_under_another_name_moves_with_its_checks() {
 }
 
 #[test]
-fn a_check_can_move_to_another_service() {
-    let mut catalog = Store::new();
+fn check_can_move_to_another_service() {
+    let mut catalog = TestStore::new();
     let web = Some(service("a", "web", &[], ""));
     let checks = vec![check("c", None, Status::Critical)];
-    catalog.change([registration(node("n1", "10.0.0.1"), web, checks)]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), web, checks)]);
     let api = Some(service("b", "api", &[], ""));
     let moved = vec![check("c", Some("b"), Status::Critical)];
-    catalog.change([on("n1", api, moved)]);
+    catalog.apply_ok([register_on("n1", api, moved)]);
     let state = catalog.reader.state();
     let critical: Vec<_> = state.catalog.checks_in(Some(Status::Critical)).collect();
     assert_eq!(critical[0].2.unwrap().service.name.as_str(), "api");
@@ -276,32 +286,32 @@ fn a_check_can_move_to_another_service() {
 
 #[test]
 fn reverse_lookups_find_the_first_node_then_a_service() {
-    let mut catalog = Store::new();
+    let mut catalog = TestStore::new();
     let shared = [10, 0, 0, 1].into();
     for node_name in ["n2", "n1"] {
         let own = Some(service("a", "web", &[], "::ffff:10.0.0.7"));
-        catalog.change([registration(node(node_name, "10.0.0.1"), own, vec![])]);
+        catalog.apply_ok([registration(node(node_name, "10.0.0.1"), own, vec![])]);
     }
-    let owner = |catalog: &Store, ip| catalog.reader.catalog().owner_of(ip);
+    let owner = |catalog: &TestStore, ip| catalog.reader.catalog().owner_of(ip);
     assert_eq!(
         owner(&catalog, shared),
         Some(AddressOwner::Node(name("n1")))
     );
     let web = Some(AddressOwner::Service(name("web")));
     assert_eq!(owner(&catalog, [10, 0, 0, 7].into()), web);
-    catalog.change([deregister_node("n1")]);
+    catalog.apply_ok([deregister_node("n1")]);
     assert_eq!(
         owner(&catalog, shared),
         Some(AddressOwner::Node(name("n2")))
     );
     assert_eq!(owner(&catalog, [10, 0, 0, 7].into()), web);
-    catalog.change([deregister_service("n2", "a")]);
+    catalog.apply_ok([deregister_service("n2", "a")]);
     assert_eq!(owner(&catalog, [10, 0, 0, 7].into()), None);
 }
 
 #[test]
-fn an_entry_out_of_order_is_corrupt_and_publishes_nothing() {
-    let mut catalog = Store::new();
+fn out_of_order_entry_is_corrupt_and_publishes_nothing() {
+    let mut catalog = TestStore::new();
     let register = |node_name| Command {
         request: 0,
         operations: vec![registration(node(node_name, "10.0.0.1"), None, vec![])],
@@ -325,14 +335,18 @@ fn an_entry_out_of_order_is_corrupt_and_publishes_nothing() {
 }
 
 #[test]
-fn equal_parts_are_in_memory_once() {
-    let mut catalog = Store::new();
+fn equal_tags_share_memory() {
+    let mut catalog = TestStore::new();
     for id in ["a", "b"] {
         let web = Some(service(id, "web", &["x", "y"], ""));
         let checks = vec![check(id, Some(id), Status::Passing)];
-        catalog.change([registration(node("n1", "10.0.0.1"), web, checks)]);
+        catalog.apply_ok([registration(node("n1", "10.0.0.1"), web, checks)]);
     }
-    catalog.change([on("n1", Some(service("c", "web", &["y"], "")), vec![])]);
+    catalog.apply_ok([register_on(
+        "n1",
+        Some(service("c", "web", &["y"], "")),
+        vec![],
+    )]);
     let state = catalog.reader.state();
     let entry = state.catalog.service(&name("web")).unwrap();
     let tags: Vec<_> = entry.instances().map(|i| &i.service.tags).collect();

@@ -9,48 +9,48 @@ use proptest::prelude::*;
 use super::model::{any_log, check_views, keys};
 use super::*;
 use crate::State;
-use crate::snapshot::{SnapshotError, read, read_alone, write};
+use crate::snapshot::{SnapshotError, read, read_single_threaded, write};
 
-fn octets(state: &State) -> Vec<u8> {
-    let mut octets = Vec::new();
-    write(state, &mut octets).unwrap();
-    octets
+fn snapshot_bytes(state: &State) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write(state, &mut bytes).unwrap();
+    bytes
 }
 
-fn restored(octets: &[u8]) -> State {
-    let state = read(&mut &octets[..]).unwrap();
-    let alone = read_alone(&mut &octets[..]).unwrap();
+fn restored(bytes: &[u8]) -> State {
+    let state = read(&mut &bytes[..]).unwrap();
+    let alone = read_single_threaded(&mut &bytes[..]).unwrap();
     assert_eq!(state.digest(), alone.digest());
     state
 }
 
-fn text(catalog: &Store) -> String {
+fn debug_string(catalog: &TestStore) -> String {
     format!("{:?}", catalog.reader.state())
 }
 
 /// Asserts that two catalogs are equal in everything observable.
-fn assert_same(one: &Store, other: &Store) {
+fn assert_same(one: &TestStore, other: &TestStore) {
     let (left, right) = (one.reader.state(), other.reader.state());
     for key in keys() {
         assert_eq!(left.index_of(&key), right.index_of(&key), "{key:?}");
     }
     assert_eq!(one.reader.applied(), other.reader.applied());
-    assert_eq!(text(one), text(other));
+    assert_eq!(debug_string(one), debug_string(other));
     assert_eq!(left.digest(), right.digest());
     check_views(other);
 }
 
 /// A reader that returns one byte at a time.
-struct Drops<'a>(&'a [u8]);
+struct ByteByByte<'a>(&'a [u8]);
 
-impl Read for Drops<'_> {
+impl Read for ByteByByte<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let end = buffer.len().min(1);
         self.0.read(&mut buffer[..end])
     }
 }
 
-fn apply_all(catalog: &mut Store, log: &[Vec<Operation>]) {
+fn apply_all(catalog: &mut TestStore, log: &[Vec<Operation>]) {
     for operations in log {
         catalog.apply(operations.clone());
     }
@@ -60,24 +60,24 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_state_is_the_same_by_log_and_by_snapshot(
+    fn log_and_snapshot_produce_the_same_state(
         log in any_log(),
         cut in any::<prop::sample::Index>(),
         behind in any::<prop::sample::Index>(),
     ) {
         let cut = cut.index(log.len() + 1);
         let behind = behind.index(cut + 1);
-        let mut whole = Store::new();
+        let mut whole = TestStore::new();
         apply_all(&mut whole, &log[..cut]);
-        let written = octets(&whole.reader.state());
+        let written = snapshot_bytes(&whole.reader.state());
         // Install once into an empty store, and once into a store that has a prefix of the log.
         for start in [0, behind] {
-            let mut other = Store::new();
+            let mut other = TestStore::new();
             apply_all(&mut other, &log[..start]);
             other.writer.install(restored(&written)).unwrap();
             assert_same(&whole, &other);
-            prop_assert_eq!(&octets(&other.reader.state()), &written);
-            let mut rest = Store::new();
+            prop_assert_eq!(&snapshot_bytes(&other.reader.state()), &written);
+            let mut rest = TestStore::new();
             apply_all(&mut rest, &log);
             apply_all(&mut other, &log[cut..]);
             assert_same(&rest, &other);
@@ -85,30 +85,30 @@ proptest! {
     }
 
     #[test]
-    fn a_start_shows_what_snapshot_and_log_say_and_nothing_before(
+    fn recovery_publishes_snapshot_and_log_only_when_finished(
         log in any_log(),
         cut in any::<prop::sample::Index>(),
         length in 1..20_usize,
     ) {
         let cut = cut.index(log.len() + 1);
-        let mut whole = Store::new();
+        let mut whole = TestStore::new();
         apply_all(&mut whole, &log[..cut]);
-        let kept = restored(&octets(&whole.reader.state()));
+        let snapshot = restored(&snapshot_bytes(&whole.reader.state()));
         apply_all(&mut whole, &log[cut..]);
         let (writer, reader) = open_server();
-        let mut recovery = writer.recover(kept).unwrap();
+        let mut recovery = writer.recover(snapshot).unwrap();
         for operations in log[cut..].chunks(length) {
             let mut index = recovery.applied();
-            let portion = operations.iter().map(|operations| {
+            let batch = operations.iter().map(|operations| {
                 index = index.next();
                 let operations = operations.clone();
                 (index, Command { request: 0, operations })
             });
-            recovery.apply(portion.collect()).unwrap();
+            recovery.apply(batch.collect()).unwrap();
             prop_assert_eq!(reader.applied(), Index::ZERO);
             prop_assert_eq!(reader.catalog().node_count(), 0);
         }
-        let mut started = Store { writer: recovery.finish(), reader };
+        let mut started = TestStore { writer: recovery.finish(), reader };
         assert_same(&whole, &started);
         // The recovered store keeps working like any other.
         apply_all(&mut whole, &log);
@@ -117,52 +117,52 @@ proptest! {
     }
 
     #[test]
-    fn any_state_can_follow_any_other(before in any_log(), after in any_log()) {
-        let (mut one, mut other) = (Store::new(), Store::new());
+    fn any_snapshot_can_replace_any_state(before in any_log(), after in any_log()) {
+        let (mut one, mut other) = (TestStore::new(), TestStore::new());
         apply_all(&mut one, &before);
         apply_all(&mut other, &after);
         while other.writer.applied() <= one.writer.applied() {
             other.apply(Vec::new());
         }
-        one.writer.install(restored(&octets(&other.reader.state()))).unwrap();
+        one.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
         assert_same(&other, &one);
     }
 
     #[test]
-    fn a_cut_or_damaged_snapshot_is_an_error(
+    fn truncated_or_damaged_snapshot_is_an_error(
         log in any_log(),
-        places in prop::collection::vec((any::<prop::sample::Index>(), 0..8_u8), 16),
+        positions in prop::collection::vec((any::<prop::sample::Index>(), 0..8_u8), 16),
     ) {
-        let mut catalog = Store::new();
+        let mut catalog = TestStore::new();
         apply_all(&mut catalog, &log);
-        let mut octets = octets(&catalog.reader.state());
-        for (place, bit) in places {
-            let place = place.index(octets.len());
-            prop_assert!(read(&mut &octets[..place]).is_err(), "{} octets", place);
-            prop_assert!(read_alone(&mut &octets[..place]).is_err(), "{} octets", place);
-            octets[place] ^= 1 << bit;
-            prop_assert!(read(&mut &octets[..]).is_err(), "octet {}", place);
-            octets[place] ^= 1 << bit;
+        let mut bytes = snapshot_bytes(&catalog.reader.state());
+        for (position, bit) in positions {
+            let position = position.index(bytes.len());
+            prop_assert!(read(&mut &bytes[..position]).is_err(), "{} octets", position);
+            prop_assert!(read_single_threaded(&mut &bytes[..position]).is_err(), "{} octets", position);
+            bytes[position] ^= 1 << bit;
+            prop_assert!(read(&mut &bytes[..]).is_err(), "octet {}", position);
+            bytes[position] ^= 1 << bit;
         }
-        prop_assert!(read(&mut Drops(&octets)).is_ok());
+        prop_assert!(read(&mut ByteByByte(&bytes)).is_ok());
     }
 
     #[test]
-    fn no_octets_make_it_panic(
+    fn corrupted_snapshot_never_panics(
         log in any_log(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let mut catalog = Store::new();
+        let mut catalog = TestStore::new();
         apply_all(&mut catalog, &log);
-        let mut changed = octets(&catalog.reader.state());
-        for (place, octet) in changes {
-            let place = place.index(changed.len());
-            changed[place] = octet;
+        let mut changed = snapshot_bytes(&catalog.reader.state());
+        for (position, byte) in changes {
+            let position = position.index(changed.len());
+            changed[position] = byte;
         }
-        mend(&mut changed);
+        fix_checksums(&mut changed);
         if let Ok(state) = read(&mut &changed[..]) {
             // A snapshot that is accepted must be consistent.
-            let mut other = Store::new();
+            let mut other = TestStore::new();
             if state.applied() > Index::ZERO {
                 other.writer.install(state).unwrap();
                 check_views(&other);
@@ -172,24 +172,24 @@ proptest! {
 }
 
 /// Recomputes the checksums of all complete chunks.
-fn mend(octets: &mut [u8]) {
+fn fix_checksums(bytes: &mut [u8]) {
     let mut at = 10;
-    while let Some(head) = octets.get(at..at + 8) {
+    while let Some(head) = bytes.get(at..at + 8) {
         let length = u32::from_le_bytes(head[4..].try_into().unwrap());
         let end = at + 8 + length as usize;
-        if octets.len() < end + 4 {
+        if bytes.len() < end + 4 {
             return;
         }
-        let checksum = crc32c::crc32c(&octets[at..end]).to_le_bytes();
-        octets[end..end + 4].copy_from_slice(&checksum);
+        let checksum = crc32c::crc32c(&bytes[at..end]).to_le_bytes();
+        bytes[end..end + 4].copy_from_slice(&checksum);
         at = end + 4;
     }
 }
 
-fn web() -> Store {
-    let mut catalog = Store::new();
+fn web() -> TestStore {
+    let mut catalog = TestStore::new();
     for (host, status) in [("n1", Status::Passing), ("n2", Status::Critical)] {
-        catalog.change([registration(
+        catalog.apply_ok([registration(
             node(host, "10.0.0.1"),
             Some(service(host, "Web", &["t"], "")),
             vec![check("c", Some(host), status)],
@@ -199,31 +199,31 @@ fn web() -> Store {
 }
 
 #[test]
-fn every_cut_and_every_changed_octet_of_a_snapshot_is_an_error() {
-    let mut octets = octets(&web().reader.state());
-    for place in 0..octets.len() {
-        assert!(read(&mut &octets[..place]).is_err(), "{place} octets");
-        octets[place] ^= 1 << (place % 8);
-        assert!(read(&mut &octets[..]).is_err(), "octet {place}");
-        octets[place] ^= 1 << (place % 8);
+fn every_truncation_and_changed_byte_is_an_error() {
+    let mut bytes = snapshot_bytes(&web().reader.state());
+    for position in 0..bytes.len() {
+        assert!(read(&mut &bytes[..position]).is_err(), "{position} octets");
+        bytes[position] ^= 1 << (position % 8);
+        assert!(read(&mut &bytes[..]).is_err(), "octet {position}");
+        bytes[position] ^= 1 << (position % 8);
     }
 }
 
 #[test]
-fn octets_after_the_end_are_left_to_the_caller() {
-    let mut octets = octets(&web().reader.state());
-    octets.extend(b"more");
-    let mut rest = &octets[..];
+fn bytes_after_the_end_are_left_to_the_caller() {
+    let mut bytes = snapshot_bytes(&web().reader.state());
+    bytes.extend(b"more");
+    let mut rest = &bytes[..];
     read(&mut rest).unwrap();
     assert_eq!(rest, b"more");
 }
 
 #[test]
 fn errors_say_what_is_wrong() {
-    let whole = octets(&web().reader.state());
-    let error = |octets: &[u8]| read(&mut &octets[..]).unwrap_err();
-    assert!(matches!(error(b"PK"), SnapshotError::Foreign));
-    assert!(matches!(error(&[b'x'; 100]), SnapshotError::Foreign));
+    let whole = snapshot_bytes(&web().reader.state());
+    let error = |bytes: &[u8]| read(&mut &bytes[..]).unwrap_err();
+    assert!(matches!(error(b"PK"), SnapshotError::NotASnapshot));
+    assert!(matches!(error(&[b'x'; 100]), SnapshotError::NotASnapshot));
     let cut = error(&whole[..whole.len() - 1]).to_string();
     assert_eq!(
         cut,
@@ -231,11 +231,11 @@ fn errors_say_what_is_wrong() {
     );
     // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
     let cut = error(&whole[..whole.len() - 17]);
-    assert!(matches!(cut, SnapshotError::Cut { .. }), "{cut}");
-    let change = |place: usize, octet: u8| {
+    assert!(matches!(cut, SnapshotError::Truncated { .. }), "{cut}");
+    let change = |position: usize, byte: u8| {
         let mut changed = whole.clone();
-        changed[place] = octet;
-        mend(&mut changed);
+        changed[position] = byte;
+        fix_checksums(&mut changed);
         error(&changed)
     };
     let newer = change(8, 2).to_string();
@@ -269,10 +269,10 @@ fn errors_say_what_is_wrong() {
 }
 
 #[test]
-fn a_long_chunk_is_not_waited_for() {
-    let mut octets = octets(&web().reader.state());
-    octets[14..18].copy_from_slice(&u32::MAX.to_le_bytes());
-    let error = read(&mut &octets[..]).unwrap_err();
+fn oversized_chunk_is_rejected_before_it_is_read() {
+    let mut bytes = snapshot_bytes(&web().reader.state());
+    bytes[14..18].copy_from_slice(&u32::MAX.to_le_bytes());
+    let error = read(&mut &bytes[..]).unwrap_err();
     assert!(
         matches!(error, SnapshotError::Damaged { at: 10, .. }),
         "{error}"
@@ -280,30 +280,33 @@ fn a_long_chunk_is_not_waited_for() {
 }
 
 #[test]
-fn entries_longer_than_a_chunk_are_cut_and_joined() {
+fn entries_longer_than_a_chunk_are_split_and_rejoined() {
     let mut catalog = web();
     let mut long = check("long", None, Status::Passing);
     long.output = "0123456789".repeat(300_000).into();
-    catalog.change([on("n1", None, vec![long])]);
+    catalog.apply_ok([register_on("n1", None, vec![long])]);
     let state = catalog.reader.state();
-    let octets = octets(&state);
+    let bytes = snapshot_bytes(&state);
     let mut at = 10;
-    while at < octets.len() {
-        let length = u32::from_le_bytes(octets[at + 4..at + 8].try_into().unwrap());
+    while at < bytes.len() {
+        let length = u32::from_le_bytes(bytes[at + 4..at + 8].try_into().unwrap());
         assert!(length <= 1 << 20);
         at += 12 + length as usize;
     }
-    assert_eq!(restored(&octets).digest(), state.digest());
-    assert_eq!(read(&mut Drops(&octets)).unwrap().digest(), state.digest());
+    assert_eq!(restored(&bytes).digest(), state.digest());
+    assert_eq!(
+        read(&mut ByteByByte(&bytes)).unwrap().digest(),
+        state.digest()
+    );
 }
 
 #[test]
-fn the_digest_knows_spelling_and_position() {
+fn digest_depends_on_letter_case_and_log_index() {
     let digest = |spelling: &str, extra: bool| {
-        let mut catalog = Store::new();
-        catalog.change([registration(node(spelling, ""), None, Vec::new())]);
+        let mut catalog = TestStore::new();
+        catalog.apply_ok([registration(node(spelling, ""), None, Vec::new())]);
         if extra {
-            catalog.change([deregister_node("other")]);
+            catalog.apply_ok([deregister_node("other")]);
         }
         catalog.reader.state().digest()
     };
@@ -313,26 +316,26 @@ fn the_digest_knows_spelling_and_position() {
 }
 
 #[test]
-fn workers_that_hold_slots_see_what_is_installed() {
+fn cached_slots_see_an_installed_snapshot() {
     let mut other = web();
-    let old = octets(&other.reader.state());
-    other.change([
+    let old = snapshot_bytes(&other.reader.state());
+    other.apply_ok([
         deregister_node("n1"),
-        on("n2", None, vec![check("c", Some("n2"), Status::Passing)]),
+        register_on("n2", None, vec![check("c", Some("n2"), Status::Passing)]),
         registration(
             node("n3", "10.0.0.3"),
             Some(service("d", "db", &[], "")),
             Vec::new(),
         ),
     ]);
-    let new = octets(&other.reader.state());
+    let new = snapshot_bytes(&other.reader.state());
 
-    let mut catalog = Store::new();
+    let mut catalog = TestStore::new();
     catalog.writer.install(restored(&old)).unwrap();
     let (reader, dns) = (catalog.reader.clone(), catalog.reader.dns());
     let slot = dns.service(b"web").unwrap();
-    let (gone, kept) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
-    let view = kept.load().clone().unwrap();
+    let (gone, snapshot) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
+    let view = snapshot.load().clone().unwrap();
     catalog.writer.install(restored(&new)).unwrap();
 
     // The same slot is still linked, and holds the latest view.
@@ -355,47 +358,47 @@ fn workers_that_hold_slots_see_what_is_installed() {
     assert!(dns.node(b"n1").is_none());
     assert!(dns.service(b"db").unwrap().load().is_some());
     // Unchanged views were not rebuilt.
-    assert!(Arc::ptr_eq(&view, kept.load().as_ref().unwrap()));
+    assert!(Arc::ptr_eq(&view, snapshot.load().as_ref().unwrap()));
     assert_eq!(reader.applied(), Index(3));
 }
 
 #[test]
-fn an_unchanged_service_keeps_its_view() {
+fn unchanged_service_keeps_its_view() {
     let mut other = web();
-    let mut catalog = Store::new();
+    let mut catalog = TestStore::new();
     catalog
         .writer
-        .install(restored(&octets(&other.reader.state())))
+        .install(restored(&snapshot_bytes(&other.reader.state())))
         .unwrap();
     let slot = catalog.reader.dns().service(b"web").unwrap();
     let view = slot.load().clone().unwrap();
-    other.change([registration(
+    other.apply_ok([registration(
         node("n9", ""),
         Some(service("d", "db", &[], "")),
         Vec::new(),
     )]);
     catalog
         .writer
-        .install(restored(&octets(&other.reader.state())))
+        .install(restored(&snapshot_bytes(&other.reader.state())))
         .unwrap();
     assert!(Arc::ptr_eq(&view, slot.load().as_ref().unwrap()));
     check_views(&catalog);
 }
 
 #[tokio::test]
-async fn those_wake_whose_index_moved_and_nobody_else() {
+async fn install_wakes_only_watchers_whose_index_advanced() {
     let mut other = web();
-    other.change([registration(
+    other.apply_ok([registration(
         node("n3", ""),
         Some(service("d", "db", &[], "")),
         Vec::new(),
     )]);
-    let mut catalog = Store::new();
+    let mut catalog = TestStore::new();
     catalog
         .writer
-        .install(restored(&octets(&other.reader.state())))
+        .install(restored(&snapshot_bytes(&other.reader.state())))
         .unwrap();
-    other.change([deregister_node("n1"), deregister_node("n2")]);
+    other.apply_ok([deregister_node("n1"), deregister_node("n2")]);
     let watch = |key: &Scope| catalog.reader.watch(key);
     let mut vanished = watch(&Scope::Catalog(Key::ServiceHealth(name("web"))));
     let mut missing = watch(&Scope::Catalog(Key::ServiceHealth(name("none"))));
@@ -403,7 +406,7 @@ async fn those_wake_whose_index_moved_and_nobody_else() {
     let mut same = watch(&Scope::Catalog(Key::ServiceHealth(name("db"))));
     catalog
         .writer
-        .install(restored(&octets(&other.reader.state())))
+        .install(restored(&snapshot_bytes(&other.reader.state())))
         .unwrap();
     vanished.changed().await;
     missing.changed().await;
@@ -416,20 +419,20 @@ async fn those_wake_whose_index_moved_and_nobody_else() {
 }
 
 #[test]
-fn an_older_or_different_state_is_not_installed() {
+fn older_or_conflicting_snapshot_is_rejected() {
     let mut catalog = web();
-    let same = octets(&catalog.reader.state());
-    let mut older = Store::new();
-    older.change([registration(node("a", ""), None, Vec::new())]);
-    let mut different = Store::new();
-    different.change([registration(node("a", ""), None, Vec::new())]);
-    different.change([registration(node("b", ""), None, Vec::new())]);
-    let before = text(&catalog);
+    let same = snapshot_bytes(&catalog.reader.state());
+    let mut older = TestStore::new();
+    older.apply_ok([registration(node("a", ""), None, Vec::new())]);
+    let mut different = TestStore::new();
+    different.apply_ok([registration(node("a", ""), None, Vec::new())]);
+    different.apply_ok([registration(node("b", ""), None, Vec::new())]);
+    let before = debug_string(&catalog);
     for other in [older, different] {
-        let state = restored(&octets(&other.reader.state()));
+        let state = restored(&snapshot_bytes(&other.reader.state()));
         let corrupt = catalog.writer.install(state).unwrap_err();
         assert_eq!(corrupt.index, other.reader.applied());
-        assert_eq!(text(&catalog), before);
+        assert_eq!(debug_string(&catalog), before);
     }
     // Installing the same state at the same index changes nothing.
     let slot = catalog.reader.dns().service(b"web").unwrap();
@@ -438,13 +441,13 @@ fn an_older_or_different_state_is_not_installed() {
         &slot,
         &catalog.reader.dns().service(b"web").unwrap()
     ));
-    assert_eq!(text(&catalog), before);
+    assert_eq!(debug_string(&catalog), before);
 }
 
 #[test]
-fn what_readers_have_seen_is_not_recovered_over() {
+fn recovery_fails_after_a_state_was_published() {
     let catalog = web();
-    let same = restored(&octets(&catalog.reader.state()));
+    let same = restored(&snapshot_bytes(&catalog.reader.state()));
     let corrupt = catalog.writer.recover(same).unwrap_err();
     assert_eq!(corrupt.index, catalog.reader.applied());
 }

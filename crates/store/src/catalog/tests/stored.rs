@@ -8,7 +8,7 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use herald_types::{CheckDefinition, CheckId, Rest, ServiceId};
+use herald_types::{CheckDefinition, CheckId, PassthroughFields, ServiceId};
 
 use super::*;
 use crate as store;
@@ -79,13 +79,13 @@ fn any_service() -> impl Strategy<Value = Service> {
             },
             enable_tag_override: rest.1,
             tagged_addresses: rest.2.map(Box::new),
-            rest: rest.3,
+            passthrough: rest.3,
         },
     )
 }
 
-fn any_rest() -> impl Strategy<Value = Option<Rest>> {
-    vec(any::<u8>(), 0..5).prop_map(Rest::new)
+fn any_rest() -> impl Strategy<Value = Option<PassthroughFields>> {
+    vec(any::<u8>(), 0..5).prop_map(PassthroughFields::new)
 }
 
 fn any_definition() -> impl Strategy<Value = CheckDefinition> {
@@ -123,14 +123,20 @@ fn any_check() -> impl Strategy<Value = Check> {
         "maintenance",
     ];
     let check_type = select(types.to_vec());
-    let check_type = check_type.prop_map(|name| CheckType::named(name).unwrap_or_default());
+    let check_type = check_type.prop_map(|name| CheckType::from_name(name).unwrap_or_default());
     let status = select(vec![Status::Passing, Status::Warning, Status::Critical]);
     let texts = (any_boxed(), any_boxed(), any_boxed());
     let definition = option::of(any_definition().prop_map(Box::new));
     let names = (any_name(), option::of(any_name()));
     let definition = (definition, any_rest());
     (names, texts, status, check_type, definition).prop_map(
-        |((id, service_id), (name, notes, output), status, check_type, (definition, rest))| Check {
+        |(
+            (id, service_id),
+            (name, notes, output),
+            status,
+            check_type,
+            (definition, passthrough),
+        )| Check {
             id,
             name,
             status,
@@ -139,14 +145,14 @@ fn any_check() -> impl Strategy<Value = Check> {
             service_id,
             check_type,
             definition,
-            rest,
+            passthrough,
         },
     )
 }
 
-fn any_location() -> impl Strategy<Value = Location> {
+fn any_location() -> impl Strategy<Value = NodeCoordinate> {
     (any_name(), any::<[f64; 8]>(), any::<[f64; 3]>()).prop_map(
-        |(node, vector, [error, adjustment, height])| Location {
+        |(node, vector, [error, adjustment, height])| NodeCoordinate {
             node,
             coordinate: Coordinate {
                 vector,
@@ -187,7 +193,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         1 => any_deregistration().prop_map(|what| Operation::Catalog(Change::Deregister(what))),
         1 => vec(any_location(), 0..3).prop_map(Operation::Coordinate),
         1 => (any_name(), any::<u128>())
-            .prop_map(|(node, id)| Operation::Catalog(Change::Own(node, NodeId::from_u128(id)))),
+            .prop_map(|(node, id)| Operation::Catalog(Change::CheckOwnership(node, NodeId::from_u128(id)))),
     ]
 }
 
@@ -199,91 +205,91 @@ fn any_command() -> impl Strategy<Value = Command> {
 }
 
 /// Names compare case-insensitively, so their letter case only shows in the `Debug` output.
-fn text(value: &dyn std::fmt::Debug) -> String {
+fn debug_string(value: &dyn std::fmt::Debug) -> String {
     format!("{value:?}")
 }
 
 /// Wraps a command body in a valid frame.
 fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
-    let mut octets = format.to_le_bytes().to_vec();
-    octets.extend(kind.to_le_bytes());
-    octets.extend(u32::try_from(body.len()).unwrap().to_le_bytes());
-    octets.extend(body);
-    let checksum = crc32c::crc32c(&octets);
-    octets.extend(checksum.to_le_bytes());
-    octets
+    let mut bytes = format.to_le_bytes().to_vec();
+    bytes.extend(kind.to_le_bytes());
+    bytes.extend(u32::try_from(body.len()).unwrap().to_le_bytes());
+    bytes.extend(body);
+    let checksum = crc32c::crc32c(&bytes);
+    bytes.extend(checksum.to_le_bytes());
+    bytes
 }
 
 /// A body with one operation.
 fn body(kind: u8, record: &[u8]) -> Vec<u8> {
-    let mut octets = vec![0; 16];
-    octets.push(kind);
-    octets.push(u8::try_from(record.len()).unwrap());
-    octets.extend(record);
-    octets
+    let mut bytes = vec![0; 16];
+    bytes.push(kind);
+    bytes.push(u8::try_from(record.len()).unwrap());
+    bytes.extend(record);
+    bytes
 }
 
 proptest! {
     #[test]
-    fn commands_come_back_to_the_letter(command in any_command()) {
-        let octets = encode(&command);
-        let read = decode(&octets).unwrap();
+    fn commands_round_trip_exactly(command in any_command()) {
+        let bytes = encode(&command);
+        let read = decode(&bytes).unwrap();
         prop_assert_eq!(&read, &command);
-        prop_assert_eq!(text(&read), text(&command));
-        prop_assert_eq!(encode(&read), octets);
+        prop_assert_eq!(debug_string(&read), debug_string(&command));
+        prop_assert_eq!(encode(&read), bytes);
     }
 
     #[test]
-    fn a_cut_command_is_an_error(command in any_command(), end in any::<prop::sample::Index>()) {
-        let octets = encode(&command);
-        let end = end.index(octets.len());
-        let cut = matches!(decode(&octets[..end]), Err(StoredError::Malformed { .. }));
+    fn truncated_command_is_an_error(command in any_command(), end in any::<prop::sample::Index>()) {
+        let bytes = encode(&command);
+        let end = end.index(bytes.len());
+        let cut = matches!(decode(&bytes[..end]), Err(StoredError::Malformed { .. }));
         prop_assert!(cut, "{} octets", end);
     }
 
     #[test]
-    fn a_flipped_bit_is_never_taken_for_a_later_release(
+    fn flipped_bit_is_never_mistaken_for_a_later_release(
         command in any_command(),
-        places in vec((any::<prop::sample::Index>(), 0..8_u8), 16),
+        positions in vec((any::<prop::sample::Index>(), 0..8_u8), 16),
     ) {
-        let octets = encode(&command);
-        for (place, bit) in places {
-            prop_assert!(is_found_out(&octets, place.index(octets.len()), bit));
+        let bytes = encode(&command);
+        for (position, bit) in positions {
+            prop_assert!(flip_is_detected(&bytes, position.index(bytes.len()), bit));
         }
     }
 
     #[test]
-    fn no_octets_make_it_panic(octets in vec(any::<u8>(), 0..300)) {
-        let _ = decode(&octets);
-        for kind in 1..=store::KIND_NEWEST {
-            let _ = decode(&framed(1, kind, &octets));
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
+        let _ = decode(&bytes);
+        for kind in 1..=store::LATEST_KIND {
+            let _ = decode(&framed(1, kind, &bytes));
         }
     }
 
     #[test]
-    fn no_change_with_a_right_checksum_makes_it_panic(
+    fn corruption_with_valid_checksum_never_panics(
         command in any_command(),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let octets = encode(&command);
-        let mut changed = octets[8..octets.len() - 4].to_vec();
-        for (place, octet) in changes {
-            let place = place.index(changed.len());
-            changed[place] = octet;
+        let bytes = encode(&command);
+        let mut changed = bytes[8..bytes.len() - 4].to_vec();
+        for (position, byte) in changes {
+            let position = position.index(changed.len());
+            changed[position] = byte;
         }
-        let kind = u16::from_le_bytes([octets[2], octets[3]]);
+        let kind = u16::from_le_bytes([bytes[2], bytes[3]]);
         // Whatever still decodes must round-trip like any other command.
         if let Ok(read) = decode(&framed(1, kind, &changed)) {
-            prop_assert_eq!(text(&decode(&encode(&read)).unwrap()), text(&read));
+            prop_assert_eq!(debug_string(&decode(&encode(&read)).unwrap()), debug_string(&read));
         }
     }
 
 }
 
 /// Returns whether flipping one bit is reported as damage.
-fn is_found_out(octets: &[u8], place: usize, bit: u8) -> bool {
-    let mut changed = octets.to_vec();
-    changed[place] ^= 1 << bit;
+fn flip_is_detected(bytes: &[u8], position: usize, bit: u8) -> bool {
+    let mut changed = bytes.to_vec();
+    changed[position] ^= 1 << bit;
     matches!(
         decode(&changed),
         Err(StoredError::Checksum { .. } | StoredError::Malformed { .. })
@@ -291,46 +297,49 @@ fn is_found_out(octets: &[u8], place: usize, bit: u8) -> bool {
 }
 
 #[test]
-fn every_cut_and_every_flipped_bit_of_a_command_is_an_error() {
+fn every_truncation_and_flipped_bit_is_an_error() {
     let own = service("web-1", "web", &["t"], "10.0.0.1");
     let checks = vec![check("c", Some("web-1"), Status::Passing)];
-    let octets = encode(&Command {
+    let bytes = encode(&Command {
         request: 7,
         operations: vec![registration(node_with_id("n1", "", 1), Some(own), checks)],
     });
-    for place in 0..octets.len() {
-        assert!(decode(&octets[..place]).is_err(), "{place} octets");
+    for position in 0..bytes.len() {
+        assert!(decode(&bytes[..position]).is_err(), "{position} octets");
         for bit in 0..8 {
-            assert!(is_found_out(&octets, place, bit), "octet {place} bit {bit}");
+            assert!(
+                flip_is_detected(&bytes, position, bit),
+                "octet {position} bit {bit}"
+            );
         }
     }
 }
 
 #[test]
-fn the_frame_is_the_documented_one() {
-    let octets = encode(&Command {
+fn frame_matches_documented_layout() {
+    let bytes = encode(&Command {
         request: 0x0102,
         operations: vec![deregister_node("web")],
     });
     let body = [&[2, 1], &[0; 14][..], &[2, 5, 0, 3, b'w', b'e', b'b']].concat();
-    assert_eq!(octets, framed(1, 2, &body));
-    assert_eq!(octets[..8], [1, 0, 2, 0, 23, 0, 0, 0]);
+    assert_eq!(bytes, framed(1, 2, &body));
+    assert_eq!(bytes[..8], [1, 0, 2, 0, 23, 0, 0, 0]);
 }
 
 #[test]
-fn a_record_without_its_later_fields_reads_with_defaults() {
+fn missing_trailing_fields_decode_as_defaults() {
     // A registration that ends after the name of its node.
-    let octets = framed(1, 1, &body(1, &[4, 3, b'd', b'b', b'1']));
-    let command = decode(&octets).unwrap();
+    let bytes = framed(1, 1, &body(1, &[4, 3, b'd', b'b', b'1']));
+    let command = decode(&bytes).unwrap();
     let expected = registration(node("db1", ""), None, Vec::new());
     assert_eq!(command.operations, [expected]);
     // Encoding omits the same fields.
-    assert_eq!(encode(&command), octets);
+    assert_eq!(encode(&command), bytes);
 }
 
 #[test]
-fn what_a_later_release_writes_is_refused_whole() {
-    let newer = |octets: &[u8]| match decode(octets) {
+fn data_from_a_later_release_is_rejected() {
+    let newer = |bytes: &[u8]| match decode(bytes) {
         Err(StoredError::Newer { what, number }) => (what, number),
         other => panic!("{other:?}"),
     };
@@ -356,7 +365,7 @@ fn what_a_later_release_writes_is_refused_whole() {
 }
 
 #[test]
-fn announced_lengths_are_not_believed() {
+fn declared_lengths_are_not_trusted() {
     let far = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
     for record in [&far[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
         let read = decode(&framed(1, 2, &body(2, record)));
@@ -380,22 +389,22 @@ fn errors_say_what_and_where() {
     let read = decode(&framed(1, 2, &body(2, &[0, 2, 0xff, 0xfe])));
     let error = read.unwrap_err().to_string();
     assert_eq!(error, "malformed at octet 30: a text is not UTF-8");
-    let mut octets = framed(1, 2, &body(2, &[0, 1, b'a']));
-    octets[27] ^= 1;
-    let error = decode(&octets).unwrap_err().to_string();
+    let mut bytes = framed(1, 2, &body(2, &[0, 1, b'a']));
+    bytes[27] ^= 1;
+    let error = decode(&bytes).unwrap_err().to_string();
     assert!(error.ends_with("the octets are damaged"), "{error}");
 }
 
 #[test]
-fn a_command_fits_older_servers_only_if_its_newer_operations_are_optional() {
-    let doubt = Operation::Catalog(Change::Doubt(name("n1"), true));
-    let command = Command::new(0, [doubt, locate("n1", 1)]);
-    assert_eq!(command.clone().fit(6).as_ref(), Ok(&command));
+fn downgrade_fails_unless_newer_operations_are_optional() {
+    let mark = Operation::Catalog(Change::SetUnreachable(name("n1"), true));
+    let command = Command::new(0, [mark, set_coordinate("n1", 1)]);
+    assert_eq!(command.clone().downgrade_to(6).as_ref(), Ok(&command));
     assert_eq!(
-        command.clone().fit(3).unwrap().operations,
-        [locate("n1", 1)]
+        command.clone().downgrade_to(3).unwrap().operations,
+        [set_coordinate("n1", 1)]
     );
-    let error = command.fit(2).unwrap_err().to_string();
+    let error = command.downgrade_to(2).unwrap_err().to_string();
     assert!(
         error.contains("kind 3") && error.ends_with("up to 2"),
         "{error}"

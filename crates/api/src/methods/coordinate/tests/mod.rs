@@ -2,13 +2,13 @@
 
 use proptest::prelude::*;
 
-use herald_rpc::Fault;
+use herald_rpc::ServiceError;
 use herald_store::catalog::{Operation, Registration};
-use herald_store::coordinate::Location;
+use herald_store::coordinate::NodeCoordinate;
 use herald_types::{Address, Coordinate, Meta, Node};
 
 use super::*;
-use crate::methods::fixture::{Fixture, read, recorded, written};
+use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls, to_msgpack};
 use crate::wire::LocationsReply;
 
 async fn register(fixture: &Fixture, node: &str) {
@@ -29,14 +29,14 @@ async fn register(fixture: &Fixture, node: &str) {
     fixture.write(operation).await;
 }
 
-async fn locate(fixture: &Fixture, node: &str, numbers: &CoordinateRecord) {
+async fn set_coordinate(fixture: &Fixture, node: &str, numbers: &CoordinateRecord) {
     let coordinate = Coordinate::new(
         numbers.vector.as_slice(),
         numbers.error,
         numbers.adjustment,
         numbers.height,
     );
-    let location = Location {
+    let location = NodeCoordinate {
         node: node.parse().unwrap(),
         coordinate: coordinate.unwrap(),
     };
@@ -48,16 +48,16 @@ async fn locate(fixture: &Fixture, node: &str, numbers: &CoordinateRecord) {
 const FILES: [&str; 2] = ["agent_coordinate.json", "check_coordinate.json"];
 
 #[tokio::test]
-async fn updates_are_answered_as_recorded() {
+async fn updates_match_the_recordings() {
     let fixture = Fixture::new().await;
     let mut compared = 0;
-    for call in FILES.into_iter().flat_map(recorded) {
+    for call in FILES.into_iter().flat_map(recorded_calls) {
         if call.method != "Coordinate.Update" {
             continue;
         }
         match fixture.call(&call.method, &call.request).await {
-            Ok(answer) => assert_eq!((answer, ""), (call.response, &*call.error)),
-            Err(fault) => assert_eq!(fault, Fault::Answer(call.error)),
+            Ok(response) => assert_eq!((response, ""), (call.response, &*call.error)),
+            Err(fault) => assert_eq!(fault, ServiceError::Method(call.error)),
         }
         compared += 1;
     }
@@ -65,38 +65,38 @@ async fn updates_are_answered_as_recorded() {
 }
 
 #[tokio::test]
-async fn reads_are_answered_as_recorded() {
+async fn reads_match_the_recordings() {
     let mut compared = 0;
-    for call in FILES.into_iter().flat_map(recorded) {
+    for call in FILES.into_iter().flat_map(recorded_calls) {
         if !matches!(&*call.method, "Coordinate.Node" | "Coordinate.ListNodes") {
             continue;
         }
         let fixture = Fixture::new().await;
-        let expected: LocationsReply<'_> = read(&call.response);
+        let expected: LocationsReply<'_> = from_msgpack(&call.response);
         for location in expected.locations.iter().flatten() {
             register(&fixture, &location.node).await;
-            locate(&fixture, &location.node, &location.coordinate).await;
+            set_coordinate(&fixture, &location.node, &location.coordinate).await;
         }
         register(&fixture, "nobody-knows-where").await;
-        let answer = fixture.call(&call.method, &call.request).await.unwrap();
+        let response = fixture.call(&call.method, &call.request).await.unwrap();
         // The recorded index comes from another log; everything else must match.
-        let mut found: LocationsReply<'_> = read(&answer);
+        let mut found: LocationsReply<'_> = from_msgpack(&response);
         assert!(found.meta.index > 0);
         found.meta.index = expected.meta.index;
-        assert_eq!(written(&found), call.response, "{}", call.method);
+        assert_eq!(to_msgpack(&found), call.response, "{}", call.method);
         compared += 1;
     }
     assert_eq!(compared, 8);
 }
 
 #[tokio::test]
-async fn servers_of_datacenters_are_listed_as_recorded() {
+async fn datacenter_list_matches_the_recordings() {
     let fixture = Fixture::new().await;
     let mut compared = 0;
-    for call in FILES.into_iter().flat_map(recorded) {
+    for call in FILES.into_iter().flat_map(recorded_calls) {
         if call.method == "Coordinate.ListDatacenters" {
-            let answer = fixture.call(&call.method, &call.request).await.unwrap();
-            assert_eq!(answer, call.response);
+            let response = fixture.call(&call.method, &call.request).await.unwrap();
+            assert_eq!(response, call.response);
             compared += 1;
         }
     }
@@ -104,16 +104,16 @@ async fn servers_of_datacenters_are_listed_as_recorded() {
 }
 
 #[tokio::test]
-async fn recorded_requests_are_read_in_full() {
+async fn recorded_requests_round_trip() {
     let mut compared = 0;
     // Agents write every key; the other callers do not.
-    for call in recorded("agent_coordinate.json") {
+    for call in recorded_calls("agent_coordinate.json") {
         let request: CoordinateUpdate<'_> = match &*call.method {
-            "Coordinate.Update" => read(&call.request),
+            "Coordinate.Update" => from_msgpack(&call.request),
             _ => continue,
         };
         if call.request.first() == Some(&0x85) {
-            assert_eq!(written(&request), call.request);
+            assert_eq!(to_msgpack(&request), call.request);
             compared += 1;
         }
     }
@@ -121,10 +121,10 @@ async fn recorded_requests_are_read_in_full() {
 }
 
 #[tokio::test]
-async fn an_update_shows_within_a_period() {
+async fn update_is_visible_within_a_period() {
     let fixture = Fixture::new().await;
     let api = &fixture.methods.api;
-    api.write_locations(
+    api.start_coordinate_writer(
         std::time::Duration::from_millis(10),
         &herald_base::metrics::Metrics::new(),
         &herald_base::task::Tasks::new(),
@@ -133,11 +133,11 @@ async fn an_update_shows_within_a_period() {
     let mut watcher = api
         .reader()
         .watch(&Scope::from(Coordinates::scope_of(&"n1".parse().unwrap())));
-    let request = update_of("n1", Some(&Coordinate::START));
-    assert_eq!(fixture.ask("Coordinate.Update", &request).await, [0x80]);
+    let request = update_request("n1", Some(&Coordinate::ORIGIN));
+    assert_eq!(fixture.call_ok("Coordinate.Update", &request).await, [0x80]);
     watcher.changed().await;
     let reply = fixture
-        .ask(
+        .call_ok(
             "Coordinate.Node",
             &NodeRequest {
                 datacenter: "dc1".into(),
@@ -146,12 +146,12 @@ async fn an_update_shows_within_a_period() {
             },
         )
         .await;
-    let reply: LocationsReply<'_> = read(&reply);
-    let expected = LocationRecord::new("n1", &Coordinate::START);
+    let reply: LocationsReply<'_> = from_msgpack(&reply);
+    let expected = LocationRecord::new("n1", &Coordinate::ORIGIN);
     assert_eq!(reply.locations, Some(vec![expected]));
 }
 
-fn update_of<'a>(node: &'a str, coordinate: Option<&Coordinate>) -> CoordinateUpdate<'a> {
+fn update_request<'a>(node: &'a str, coordinate: Option<&Coordinate>) -> CoordinateUpdate<'a> {
     CoordinateUpdate {
         coordinate: coordinate.map(CoordinateRecord::from),
         datacenter: "dc1".into(),
@@ -160,45 +160,48 @@ fn update_of<'a>(node: &'a str, coordinate: Option<&Coordinate>) -> CoordinateUp
     }
 }
 
-async fn refusal(fixture: &Fixture, request: &impl Encode) -> Fault {
-    let body = written(request);
+async fn update_error(fixture: &Fixture, request: &impl Encode) -> ServiceError {
+    let body = to_msgpack(request);
     fixture.call("Coordinate.Update", &body).await.unwrap_err()
 }
 
 #[tokio::test]
-async fn what_is_no_update_is_refused() {
+async fn invalid_update_is_rejected() {
     let fixture = Fixture::new().await;
-    let start = Coordinate::START;
+    let start = Coordinate::ORIGIN;
     let not_a_number = Coordinate {
         error: f64::NAN,
         ..start
     };
-    let nowhere = CoordinateUpdate {
+    let no_datacenter = CoordinateUpdate {
         datacenter: Text::default(),
-        ..update_of("n1", Some(&start))
+        ..update_request("n1", Some(&start))
     };
-    let elsewhere = CoordinateUpdate {
+    let remote = CoordinateUpdate {
         datacenter: "dc2".into(),
-        ..update_of("n1", Some(&start))
+        ..update_request("n1", Some(&start))
     };
     for (request, text) in [
-        (update_of("n1", None), "field Coord: it is missing"),
-        (update_of("", Some(&start)), "Must provide node"),
-        (update_of("n1", Some(&not_a_number)), "invalid coordinate"),
-        (nowhere, "No path to datacenter"),
-        (elsewhere, "No path to datacenter"),
+        (update_request("n1", None), "field Coord: it is missing"),
+        (update_request("", Some(&start)), "Must provide node"),
+        (
+            update_request("n1", Some(&not_a_number)),
+            "invalid coordinate",
+        ),
+        (no_datacenter, "No path to datacenter"),
+        (remote, "No path to datacenter"),
     ] {
         assert_eq!(
-            refusal(&fixture, &request).await,
-            Fault::Answer(text.to_owned())
+            update_error(&fixture, &request).await,
+            ServiceError::Method(text.to_owned())
         );
     }
 }
 
 #[tokio::test]
-async fn a_filter_is_refused() {
+async fn filter_is_rejected() {
     let fixture = Fixture::new().await;
-    let request = written(&DatacenterRequest {
+    let request = to_msgpack(&DatacenterRequest {
         datacenter: "dc1".into(),
         options: QueryOptions {
             filter: "Node == a".into(),
@@ -208,16 +211,16 @@ async fn a_filter_is_refused() {
     });
     for method in ["Coordinate.ListNodes", "Coordinate.Node"] {
         let fault = fixture.call(method, &request).await.unwrap_err();
-        assert!(matches!(fault, Fault::Answer(_)), "{fault:?}");
+        assert!(matches!(fault, ServiceError::Method(_)), "{fault:?}");
     }
 }
 
 #[tokio::test]
-async fn a_blocking_read_wakes_for_its_node_only() {
+async fn blocking_query_wakes_only_for_its_node() {
     let fixture = Fixture::new().await;
     for node in ["a", "b"] {
         register(&fixture, node).await;
-        locate(&fixture, node, &(&Coordinate::START).into()).await;
+        set_coordinate(&fixture, node, &(&Coordinate::ORIGIN).into()).await;
     }
     let index = fixture.methods.api.reader().applied().0;
     let request = NodeRequest {
@@ -228,25 +231,25 @@ async fn a_blocking_read_wakes_for_its_node_only() {
             ..QueryOptions::default()
         },
     };
-    let mut read_b = std::pin::pin!(fixture.ask("Coordinate.Node", &request));
+    let mut read_b = std::pin::pin!(fixture.call_ok("Coordinate.Node", &request));
     let moved = CoordinateRecord {
         height: 1.0,
-        ..(&Coordinate::START).into()
+        ..(&Coordinate::ORIGIN).into()
     };
     tokio::select! {
         biased;
         _ = &mut read_b => panic!("the read did not wait"),
-        () = locate(&fixture, "a", &moved) => {}
+        () = set_coordinate(&fixture, "a", &moved) => {}
     }
-    assert!(futures_are_pending(read_b.as_mut()).await);
-    locate(&fixture, "b", &moved).await;
+    assert!(is_pending_after_poll(read_b.as_mut()).await);
+    set_coordinate(&fixture, "b", &moved).await;
     let reply = read_b.await;
-    let reply: LocationsReply<'_> = read(&reply);
+    let reply: LocationsReply<'_> = from_msgpack(&reply);
     assert!(reply.meta.index > index);
 }
 
 /// Returns whether the future is still pending after one poll.
-async fn futures_are_pending<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
+async fn is_pending_after_poll<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
     std::future::poll_fn(|context| {
         std::task::Poll::Ready(future.as_mut().poll(context).is_pending())
     })
@@ -257,7 +260,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_octets_are_answered(body in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(body in proptest::collection::vec(any::<u8>(), 0..200)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let fixture = Fixture::new().await;
@@ -282,7 +285,7 @@ fn member(name: &str, datacenter: Option<&str>, status: MemberStatus) -> Member 
 }
 
 #[test]
-fn servers_are_listed_by_datacenter_without_it_in_their_names() {
+fn servers_are_grouped_by_datacenter_without_the_suffix() {
     let known = ["dc1", "dc3", "dc2"].map(|name| name.parse().unwrap());
     let members = [
         member("b.dc2", Some("dc2"), MemberStatus::Failed),
@@ -292,7 +295,7 @@ fn servers_are_listed_by_datacenter_without_it_in_their_names() {
         member("odd", Some("dc2"), MemberStatus::Alive),
         member("untagged.dc2", None, MemberStatus::Alive),
     ];
-    let coordinate_of = |name: &str| (name != "silent.dc3").then_some(Coordinate::START);
+    let coordinate_of = |name: &str| (name != "silent.dc3").then_some(Coordinate::ORIGIN);
     let shown = by_datacenter(&known, &members, coordinate_of);
     let shown: Vec<_> = shown
         .iter()

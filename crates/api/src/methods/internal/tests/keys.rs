@@ -13,7 +13,7 @@ fn sorted(mut reply: KeyringReply<'_>) -> KeyringReply<'_> {
 }
 
 #[tokio::test]
-async fn a_list_of_keys_is_answered_as_recorded() {
+async fn key_list_matches_the_recordings() {
     // The recordings were made with one server and one agent, without encryption.
     let fixture = Fixture::new().await.with_agent("rcli").await;
     let calls = calls("Internal.KeyringOperation");
@@ -21,9 +21,9 @@ async fn a_list_of_keys_is_answered_as_recorded() {
     for call in &calls {
         let answer = fixture.call(&call.method, &call.request).await.unwrap();
         // Go writes map keys in random order.
-        let expected = sorted(read(&call.response));
-        assert_eq!(answer, written(&expected));
-        assert_eq!(written(&expected).len(), call.response.len());
+        let expected = sorted(from_msgpack(&call.response));
+        assert_eq!(answer, to_msgpack(&expected));
+        assert_eq!(to_msgpack(&expected).len(), call.response.len());
     }
 }
 
@@ -36,11 +36,11 @@ fn keyring_request<'a>(operation: &'a str, key: &'a str) -> KeyringRequest<'a> {
 }
 
 #[tokio::test]
-async fn only_the_lan_pool_is_asked_where_that_is_wanted_or_passed_on() {
+async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
     let fixture = Fixture::new().await;
     let pools = async |request: KeyringRequest<'_>| {
-        let reply = fixture.ask("Internal.KeyringOperation", &request).await;
-        let reply: KeyringReply<'_> = read(&reply);
+        let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
+        let reply: KeyringReply<'_> = from_msgpack(&reply);
         reply
             .responses
             .iter()
@@ -70,12 +70,12 @@ async fn only_the_lan_pool_is_asked_where_that_is_wanted_or_passed_on() {
 }
 
 #[tokio::test]
-async fn changes_ask_both_pools_and_tell_why_they_failed() {
+async fn key_changes_query_both_pools_and_report_failures() {
     let fixture = Fixture::new().await;
     for operation in ["install", "use", "remove"] {
         let request = keyring_request(operation, "YmJiYmJiYmJiYmJiYmJiYg==");
-        let reply = fixture.ask("Internal.KeyringOperation", &request).await;
-        let reply: KeyringReply<'_> = read(&reply);
+        let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
+        let reply: KeyringReply<'_> = from_msgpack(&reply);
         assert_eq!(reply.responses.len(), 2);
         for response in reply.responses {
             assert_eq!(response.error, "1/1 nodes reported failure");
@@ -89,7 +89,7 @@ async fn changes_ask_both_pools_and_tell_why_they_failed() {
 }
 
 #[tokio::test]
-async fn what_is_no_key_operation_is_refused_before_anybody_is_asked() {
+async fn invalid_keyring_request_is_rejected_up_front() {
     let fixture = Fixture::new().await;
     let key = "YmJiYmJiYmJiYmJiYmJiYg==";
     let range = "Relay factor must be in range: [0, 5]";
@@ -116,14 +116,14 @@ async fn what_is_no_key_operation_is_refused_before_anybody_is_asked() {
         (relay, range),
         (change, local),
     ] {
-        let body = written(&request);
+        let body = to_msgpack(&request);
         let fault = fixture.call("Internal.KeyringOperation", &body).await;
-        assert_eq!(fault, Err(Fault::Answer(text.to_owned())));
+        assert_eq!(fault, Err(ServiceError::Method(text.to_owned())));
     }
 }
 
 #[tokio::test]
-async fn keys_are_neither_listed_nor_changed_for_callers_without_a_certificate() {
+async fn keyring_operations_require_a_verified_certificate() {
     let fixture = Fixture::new().await;
     let key = "YmJiYmJiYmJiYmJiYmJiYg==";
     for (operation, key) in [
@@ -132,9 +132,9 @@ async fn keys_are_neither_listed_nor_changed_for_callers_without_a_certificate()
         ("use", key),
         ("remove", key),
     ] {
-        let body = written(&keyring_request(operation, key));
+        let body = to_msgpack(&keyring_request(operation, key));
         let answered = fixture.call_as(false, "Internal.KeyringOperation", &body);
-        let Err(Fault::Answer(text)) = answered.await else {
+        let Err(ServiceError::Method(text)) = answered.await else {
             panic!("{operation} was executed");
         };
         assert!(text.contains("verify_incoming"), "{text}");

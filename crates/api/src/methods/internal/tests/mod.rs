@@ -15,16 +15,16 @@ use herald_store::catalog::{Operation, Registration};
 use herald_types::{Address, Check, CheckType, Meta, Node, Service, Status, Weights};
 
 use super::*;
-use crate::methods::fixture::{Fixture, Recorded, read, recorded, written};
+use crate::methods::fixture::{Fixture, RecordedCall, from_msgpack, recorded_calls, to_msgpack};
 use crate::wire::{CheckServiceNodesReply, NodeDumpReply, QueryOptions};
 
 const FILES: [&str; 2] = ["agent_internal.json", "check_internal.json"];
 
 /// Returns the recorded calls of one method that were made with ACLs disabled.
-fn calls(method: &str) -> Vec<Recorded> {
-    let calls = FILES.into_iter().flat_map(recorded);
+fn calls(method: &str) -> Vec<RecordedCall> {
+    let calls = FILES.into_iter().flat_map(recorded_calls);
     calls
-        .filter(|call| call.method == method && !call.guarded)
+        .filter(|call| call.method == method && !call.acl_enabled)
         .collect()
 }
 
@@ -41,7 +41,7 @@ fn registration(suffix: &str, id: &str) -> Registration {
         weights: Weights::default(),
         enable_tag_override: false,
         tagged_addresses: None,
-        rest: None,
+        passthrough: None,
     };
     let check = Check {
         id: format!("rcsvc-{suffix}c").parse().unwrap(),
@@ -52,7 +52,7 @@ fn registration(suffix: &str, id: &str) -> Registration {
         service_id: Some(service.id.clone()),
         check_type: CheckType::Unknown,
         definition: None,
-        rest: None,
+        passthrough: None,
     };
     let tagged = [("lan", "10.9.8.7"), ("wan", "1.2.3.4")].into_iter();
     Registration {
@@ -98,7 +98,7 @@ fn full(node: &str) -> Registration {
 }
 
 #[tokio::test]
-async fn a_node_is_shown_as_recorded() {
+async fn node_info_matches_the_recordings() {
     let nodes = [
         ("69f624", "e9d59d6a-0000-4000-8000-b6f46cfa9c13", 329),
         ("b06925", "066b383c-0000-4000-8000-ccfaaa2eaa71", 233),
@@ -113,28 +113,29 @@ async fn a_node_is_shown_as_recorded() {
         assert_eq!(stored, index);
         let name = format!("rc-a-{suffix}");
         let calls = calls("Internal.NodeInfo");
-        let shows = |call: &&Recorded| read::<NodeRequest<'_>>(&call.request).node == name;
+        let shows =
+            |call: &&RecordedCall| from_msgpack::<NodeRequest<'_>>(&call.request).node == name;
         let call = calls.iter().find(shows).unwrap();
-        let answer = fixture.call(&call.method, &call.request).await.unwrap();
+        let response = fixture.call(&call.method, &call.request).await.unwrap();
         // The recorded client sent nil for the service's tagged addresses. Agents send an empty map
         // and compare it with what they read back, so herald returns an empty map.
-        let recorded = with_map(&call.response, b"TaggedAddresses\xc0\xa4Tags");
-        assert_eq!(answer, recorded, "{name}");
+        let recorded = replace_nil_with_map(&call.response, b"TaggedAddresses\xc0\xa4Tags");
+        assert_eq!(response, recorded, "{name}");
     }
 }
 
 /// Replaces the nil inside `part`, which must occur exactly once, with an empty map.
-fn with_map(octets: &[u8], part: &[u8]) -> Vec<u8> {
-    let mut octets = octets.to_vec();
-    let places = octets.windows(part.len()).enumerate();
-    let places: Vec<usize> = places
+fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    let positions = bytes.windows(part.len()).enumerate();
+    let positions: Vec<usize> = positions
         .filter(|(_, window)| *window == part)
-        .map(|(place, _)| place)
+        .map(|(position, _)| position)
         .collect();
-    assert_eq!(places.len(), 1);
-    let nil = part.iter().position(|octet| *octet == 0xc0).unwrap();
-    octets[places[0] + nil] = 0x80;
-    octets
+    assert_eq!(positions.len(), 1);
+    let nil = part.iter().position(|byte| *byte == 0xc0).unwrap();
+    bytes[positions[0] + nil] = 0x80;
+    bytes
 }
 
 fn node_request(node: &str, index: u64) -> NodeRequest<'_> {
@@ -171,7 +172,7 @@ fn services_request(index: u64, filter: &str) -> ServiceDumpRequest<'_> {
 
 /// Returns the nodes of a dump, each with its number of services and checks.
 fn nodes_of(reply: &[u8]) -> Vec<(String, usize, usize)> {
-    let reply: NodeDumpReply<'_> = read(reply);
+    let reply: NodeDumpReply<'_> = from_msgpack(reply);
     let rows = reply.dump.unwrap_or_default().into_iter();
     rows.map(|row| {
         let services = row.services.unwrap_or_default().len();
@@ -183,7 +184,7 @@ fn nodes_of(reply: &[u8]) -> Vec<(String, usize, usize)> {
 
 /// Returns the instances of a dump: node, ID and number of checks.
 fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
-    let reply: CheckServiceNodesReply<'_> = read(reply);
+    let reply: CheckServiceNodesReply<'_> = from_msgpack(reply);
     let rows = reply.nodes.unwrap_or_default().into_iter();
     rows.map(|row| {
         let checks = row.checks.unwrap_or_default().len();
@@ -197,35 +198,35 @@ fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
 }
 
 #[tokio::test]
-async fn dumps_show_every_node_and_every_instance() {
+async fn dumps_list_every_node_and_instance() {
     let fixture = Fixture::new().await;
     register(&fixture, full("b")).await;
     register(&fixture, bare("a")).await;
     let reply = fixture
-        .ask("Internal.NodeDump", &nodes_request(0, ""))
+        .call_ok("Internal.NodeDump", &nodes_request(0, ""))
         .await;
     let expected = [("a", 0, 0), ("b", 1, 1)];
     let expected = expected.map(|(node, services, checks)| (node.to_owned(), services, checks));
     assert_eq!(nodes_of(&reply), expected);
     let reply = fixture
-        .ask("Internal.ServiceDump", &services_request(0, ""))
+        .call_ok("Internal.ServiceDump", &services_request(0, ""))
         .await;
     let row = ("b".to_owned(), "rcsvc-x1".to_owned(), 1);
     assert_eq!(instances_of(&reply), [row]);
     let reply = fixture
-        .ask("Internal.NodeInfo", &node_request("B", 0))
+        .call_ok("Internal.NodeInfo", &node_request("B", 0))
         .await;
     assert_eq!(nodes_of(&reply), [("b".to_owned(), 1, 1)]);
 }
 
 #[tokio::test]
-async fn dumps_without_rows_are_nil() {
+async fn empty_dumps_are_nil() {
     let fixture = Fixture::new().await;
     for (method, request) in [
-        ("Internal.NodeDump", written(&nodes_request(0, ""))),
-        ("Internal.ServiceDump", written(&services_request(0, ""))),
-        ("Internal.NodeInfo", written(&node_request("nobody", 0))),
-        ("Internal.NodeInfo", written(&node_request("no name", 0))),
+        ("Internal.NodeDump", to_msgpack(&nodes_request(0, ""))),
+        ("Internal.ServiceDump", to_msgpack(&services_request(0, ""))),
+        ("Internal.NodeInfo", to_msgpack(&node_request("nobody", 0))),
+        ("Internal.NodeInfo", to_msgpack(&node_request("no name", 0))),
     ] {
         let reply = fixture.call(method, &request).await.unwrap();
         let rows = if method == "Internal.ServiceDump" {
@@ -235,14 +236,14 @@ async fn dumps_without_rows_are_nil() {
         };
         let mut nil = Vec::new();
         let mut writer = Writer::old(&mut nil);
-        writer.text(rows);
+        writer.string(rows);
         writer.nil();
         assert!(reply.windows(nil.len()).any(|part| part == nil), "{method}");
     }
 }
 
 #[tokio::test]
-async fn a_dump_of_another_kind_of_services_is_empty() {
+async fn dump_of_another_service_kind_is_empty() {
     let fixture = Fixture::new().await;
     register(&fixture, full("a")).await;
     for (kind, use_kind, count) in [
@@ -257,35 +258,41 @@ async fn a_dump_of_another_kind_of_services_is_empty() {
             use_kind,
             ..services_request(0, "")
         };
-        let reply = fixture.ask("Internal.ServiceDump", &request).await;
+        let reply = fixture.call_ok("Internal.ServiceDump", &request).await;
         assert_eq!(instances_of(&reply).len(), count, "{kind} {use_kind}");
     }
 }
 
 #[tokio::test]
-async fn filters_leave_rows_out() {
+async fn filters_exclude_rows() {
     let fixture = Fixture::new().await;
     for node in ["a", "b"] {
         register(&fixture, full(node)).await;
     }
     let reply = fixture
-        .ask("Internal.NodeDump", &nodes_request(0, "Node == b"))
+        .call_ok("Internal.NodeDump", &nodes_request(0, "Node == b"))
         .await;
     assert_eq!(nodes_of(&reply), [("b".to_owned(), 1, 1)]);
     let request = services_request(0, "Node.Node == a and Service.Port == 8080");
-    let reply = fixture.ask("Internal.ServiceDump", &request).await;
+    let reply = fixture.call_ok("Internal.ServiceDump", &request).await;
     assert_eq!(instances_of(&reply).len(), 1);
     for (method, request) in [
-        ("Internal.NodeDump", written(&nodes_request(0, "Nope == b"))),
-        ("Internal.ServiceDump", written(&services_request(0, "=="))),
+        (
+            "Internal.NodeDump",
+            to_msgpack(&nodes_request(0, "Nope == b")),
+        ),
+        (
+            "Internal.ServiceDump",
+            to_msgpack(&services_request(0, "==")),
+        ),
     ] {
         let fault = fixture.call(method, &request).await.unwrap_err();
-        assert!(matches!(fault, Fault::Answer(_)), "{fault:?}");
+        assert!(matches!(fault, ServiceError::Method(_)), "{fault:?}");
     }
 }
 
 /// Returns whether `future` is still pending after one poll.
-async fn waits<F: Future>(mut future: Pin<&mut F>) -> bool {
+async fn is_pending_after_poll<F: Future>(mut future: Pin<&mut F>) -> bool {
     poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_pending())).await
 }
 
@@ -298,45 +305,48 @@ async fn dumps_wake_for_nodes_services_and_checks() {
     changes.push(failed);
     for change in changes {
         let index = fixture.methods.api.reader().applied().0.max(1);
-        let of_nodes = nodes_request(index, "");
-        let of_services = services_request(index, "");
-        let mut of_nodes = pin!(fixture.ask("Internal.NodeDump", &of_nodes));
-        let mut of_services = pin!(fixture.ask("Internal.ServiceDump", &of_services));
-        assert!(waits(of_nodes.as_mut()).await && waits(of_services.as_mut()).await);
+        let node_dump = nodes_request(index, "");
+        let service_dump = services_request(index, "");
+        let mut node_dump = pin!(fixture.call_ok("Internal.NodeDump", &node_dump));
+        let mut service_dump = pin!(fixture.call_ok("Internal.ServiceDump", &service_dump));
+        assert!(
+            is_pending_after_poll(node_dump.as_mut()).await
+                && is_pending_after_poll(service_dump.as_mut()).await
+        );
         let stored = register(&fixture, change).await;
-        let (of_nodes, of_services) = tokio::join!(of_nodes, of_services);
-        for reply in [of_nodes, of_services] {
-            assert_eq!(read::<QueryMeta<'_>>(&reply).index, stored);
+        let (node_dump, service_dump) = tokio::join!(node_dump, service_dump);
+        for reply in [node_dump, service_dump] {
+            assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, stored);
         }
     }
 }
 
 #[tokio::test]
-async fn a_blocking_read_of_a_node_wakes_for_its_checks_and_not_for_other_nodes() {
+async fn node_info_wakes_only_for_its_own_node() {
     let fixture = Fixture::new().await;
     for node in ["a", "b"] {
         register(&fixture, full(node)).await;
     }
     let index = fixture.methods.api.reader().applied().0;
     let request = node_request("b", index);
-    let mut reading = pin!(fixture.ask("Internal.NodeInfo", &request));
-    assert!(waits(reading.as_mut()).await);
+    let mut reading = pin!(fixture.call_ok("Internal.NodeInfo", &request));
+    assert!(is_pending_after_poll(reading.as_mut()).await);
     let mut failed = full("a");
     failed.checks[0].status = Status::Critical;
     register(&fixture, failed).await;
-    assert!(waits(reading.as_mut()).await);
+    assert!(is_pending_after_poll(reading.as_mut()).await);
     let mut failed = full("b");
     failed.checks[0].status = Status::Critical;
     let changed = register(&fixture, failed).await;
     let reply = reading.await;
-    assert_eq!(read::<QueryMeta<'_>>(&reply).index, changed);
+    assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, changed);
 }
 
 #[tokio::test]
-async fn reads_and_events_need_this_datacenter() {
+async fn reads_and_events_require_a_known_datacenter() {
     let fixture = Fixture::new().await;
     for datacenter in ["", "dc2", "a.b"] {
-        let request = written(&EventFireRequest {
+        let request = to_msgpack(&EventFireRequest {
             datacenter: datacenter.into(),
             name: "foo".into(),
             ..EventFireRequest::default()
@@ -344,22 +354,25 @@ async fn reads_and_events_need_this_datacenter() {
         for method in ["EventFire", "NodeInfo", "NodeDump", "ServiceDump"] {
             let method = format!("Internal.{method}");
             let fault = fixture.call(&method, &request).await.unwrap_err();
-            assert_eq!(fault, Fault::Answer("No path to datacenter".to_owned()));
+            assert_eq!(
+                fault,
+                ServiceError::Method("No path to datacenter".to_owned())
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn an_event_is_told_as_it_came_and_answered_as_recorded() {
+async fn event_is_broadcast_unchanged_with_the_recorded_response() {
     let fixture = Fixture::new().await;
-    let mut told = fixture.methods.membership.lan.events();
+    let mut events = fixture.methods.membership.lan.subscribe_events();
     let calls = calls("Internal.EventFire");
     assert_eq!(calls.len(), 3);
     for call in &calls {
-        let answer = fixture.call(&call.method, &call.request).await.unwrap();
-        assert_eq!(answer, call.response);
-        let request: EventFireRequest<'_> = read(&call.request);
-        let event = told.recv().await.unwrap();
+        let response = fixture.call(&call.method, &call.request).await.unwrap();
+        assert_eq!(response, call.response);
+        let request: EventFireRequest<'_> = from_msgpack(&call.request);
+        let event = events.recv().await.unwrap();
         assert_eq!(event.name, format!("consul:event:{}", request.name));
         assert_eq!(event.payload, request.payload);
         assert!(!event.coalesce);
@@ -367,24 +380,24 @@ async fn an_event_is_told_as_it_came_and_answered_as_recorded() {
 }
 
 #[tokio::test]
-async fn an_event_that_cannot_be_sent_is_refused() {
+async fn invalid_event_is_rejected() {
     let fixture = Fixture::new().await;
-    let refusal = async |name: &str, payload: &[u8]| {
+    let fire_error = async |name: &str, payload: &[u8]| {
         let request = EventFireRequest {
             datacenter: "dc1".into(),
             name: name.into(),
             payload,
             ..EventFireRequest::default()
         };
-        let body = written(&request);
+        let body = to_msgpack(&request);
         fixture.call("Internal.EventFire", &body).await.unwrap_err()
     };
-    let text = |text: &str| Fault::Answer(text.to_owned());
-    assert_eq!(refusal("", b"x").await, text("Missing name"));
+    let text = |text: &str| ServiceError::Method(text.to_owned());
+    assert_eq!(fire_error("", b"x").await, text("Missing name"));
     let too_long = "1 error occurred:\n\t* error broadcasting event to segment \"\": user event \
                     exceeds configured limit of 512 bytes before encoding\n\n";
-    assert_eq!(refusal("foo", &[0; 513]).await, text(too_long));
-    assert_eq!(refusal(&"x".repeat(600), b"").await, text(too_long));
+    assert_eq!(fire_error("foo", &[0; 513]).await, text(too_long));
+    assert_eq!(fire_error(&"x".repeat(600), b"").await, text(too_long));
 }
 
 const METHODS: [&str; 5] = [
@@ -399,8 +412,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_octets_are_answered(body in proptest::collection::vec(any::<u8>(), 0..200)) {
-        on_fixture(async |fixture| {
+    fn arbitrary_bytes_never_panic(body in proptest::collection::vec(any::<u8>(), 0..200)) {
+        with_fixture(async |fixture| {
             for method in METHODS {
                 let method = format!("Internal.{method}");
                 // Random bytes never name the datacenter, so none of these reads blocks.
@@ -410,23 +423,23 @@ proptest! {
     }
 
     #[test]
-    fn recorded_requests_with_a_wrong_octet_are_answered_or_wait(
+    fn corrupted_recorded_request_responds_or_blocks(
         which in any::<prop::sample::Index>(),
-        place in any::<prop::sample::Index>(),
-        octet in any::<u8>(),
+        position in any::<prop::sample::Index>(),
+        byte in any::<u8>(),
     ) {
-        let calls: Vec<_> = FILES.into_iter().flat_map(recorded).collect();
+        let calls: Vec<_> = FILES.into_iter().flat_map(recorded_calls).collect();
         let call = which.get(&calls);
         let mut body = call.request.clone();
-        *place.get_mut(&mut body) = octet;
-        on_fixture(async |fixture| {
-            let answer = fixture.call(&call.method, &body);
+        *position.get_mut(&mut body) = byte;
+        with_fixture(async |fixture| {
+            let response = fixture.call(&call.method, &body);
             let wait = std::time::Duration::from_secs(2);
-            match tokio::time::timeout(wait, answer).await {
-                Ok(Ok(answer)) => Reader::new(&answer).skip().unwrap(),
+            match tokio::time::timeout(wait, response).await {
+                Ok(Ok(response)) => Reader::new(&response).skip().unwrap(),
                 Ok(Err(fault)) => assert!(fault.to_string().len() < 1_000, "{fault}"),
                 Err(_) => {
-                    let options: QueryOptions<'_> = read(&body);
+                    let options: QueryOptions<'_> = from_msgpack(&body);
                     assert!(options.min_query_index > 0, "{} waits", call.method);
                 }
             }
@@ -434,7 +447,7 @@ proptest! {
     }
 }
 
-fn on_fixture(test: impl AsyncFnOnce(Fixture)) {
+fn with_fixture(test: impl AsyncFnOnce(Fixture)) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().unwrap();
     runtime.block_on(async { test(Fixture::new().await).await });

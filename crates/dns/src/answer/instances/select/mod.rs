@@ -15,17 +15,17 @@ use herald_store::catalog::index::{Eligible, Family, InstanceView, Sequence, Tar
 use super::random::Random;
 
 /// Up to this many records, the drawn intervals are tracked in a sorted list.
-const FEW: usize = 128;
+const MAX_FEW_DRAWS: usize = 128;
 /// Minimum number of records for which a list of all indexes pays off.
-const LISTED_MIN: usize = 8;
+const MIN_LISTED_DRAWS: usize = 8;
 /// Maximum ratio of that list's length to the number of records in the answer.
-const LISTED_RATIO: usize = 16;
+const MAX_LISTED_RATIO: usize = 16;
 /// Maximum number of ranges that a selection draws from: one per address family.
-const SPANS_MAX: usize = 4;
+const MAX_SPANS: usize = 4;
 
 /// The kind of record that each instance produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RecordKind {
     /// A.
     V4,
     /// AAAA.
@@ -38,9 +38,9 @@ pub(crate) enum Kind {
     Host,
 }
 
-impl Kind {
+impl RecordKind {
     /// Returns whether an instance can produce this kind of record.
-    pub(crate) fn fits(self, instance: &InstanceView) -> bool {
+    pub(crate) fn is_produced_by(self, instance: &InstanceView) -> bool {
         match self {
             Self::V4 => instance.v4.is_some(),
             Self::V6 => instance.v6.is_some(),
@@ -54,24 +54,24 @@ impl Kind {
 /// Ranges of positions among the eligible instances, ascending and non-overlapping.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Spans {
-    list: [Range<usize>; SPANS_MAX],
+    list: [Range<usize>; MAX_SPANS],
     total: usize,
 }
 
 impl Spans {
     /// Returns the ranges of the instances that can produce records of `kind`.
-    pub(crate) fn of(eligible: &Eligible, kind: Kind, only_passing: bool) -> Self {
+    pub(crate) fn for_kind(eligible: &Eligible, kind: RecordKind, only_passing: bool) -> Self {
         let mut spans = Self::default();
         let families: &[Family] = match kind {
-            Kind::V4 => &[Family::V4, Family::Both],
-            Kind::V6 => &[Family::Both, Family::V6],
-            Kind::Any => &[Family::V4, Family::Both, Family::V6],
-            Kind::Host => &[Family::Host],
-            Kind::Target if !only_passing => {
+            RecordKind::V4 => &[Family::V4, Family::Both],
+            RecordKind::V6 => &[Family::Both, Family::V6],
+            RecordKind::Any => &[Family::V4, Family::Both, Family::V6],
+            RecordKind::Host => &[Family::Host],
+            RecordKind::Target if !only_passing => {
                 spans.add(0, 0..eligible.instances().len());
                 return spans;
             }
-            Kind::Target => &[Family::V4, Family::Both, Family::V6, Family::Host],
+            RecordKind::Target => &[Family::V4, Family::Both, Family::V6, Family::Host],
         };
         for (slot, family) in families.iter().enumerate() {
             let passing = eligible.range(*family, false);
@@ -87,8 +87,8 @@ impl Spans {
 
     fn add(&mut self, slot: usize, range: Range<usize>) {
         self.total += range.len();
-        if let Some(place) = self.list.get_mut(slot) {
-            *place = range;
+        if let Some(index) = self.list.get_mut(slot) {
+            *index = range;
         }
     }
 
@@ -162,7 +162,7 @@ impl Scratch {
 
 /// The algorithm used to draw the shuffle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum DrawMethod {
     /// Few draws: pick an index among those not drawn, and map it past the drawn intervals.
     Few,
     /// About as many draws as instances, and no duplicates: draw from a list of all indexes.
@@ -172,7 +172,7 @@ enum Order {
     /// Many draws with duplicates: shuffle all runs, weighted by their lengths.
     Runs,
     /// No shuffle: yield the listed positions in order.
-    Given,
+    InOrder,
 }
 
 /// A selection in progress. Yields eligible instances with their positions.
@@ -180,15 +180,15 @@ pub(crate) struct Selection<'v, 't> {
     instances: &'v Sequence<Arc<InstanceView>>,
     spans: Spans,
     is_listed: bool,
-    kind: Kind,
+    kind: RecordKind,
     may_repeat: bool,
     scratch: &'t mut Scratch,
     random: &'t mut Random,
-    order: Order,
+    method: DrawMethod,
     /// The number of indexes to draw from.
     total: usize,
     /// How many of them remain.
-    left: usize,
+    remaining: usize,
 }
 
 impl<'v, 't> Selection<'v, 't> {
@@ -196,7 +196,7 @@ impl<'v, 't> Selection<'v, 't> {
     /// The caller is expected to take at most `capacity` records.
     pub(crate) fn new(
         eligible: &'v Eligible,
-        kind: Kind,
+        kind: RecordKind,
         spans: Spans,
         is_listed: bool,
         capacity: usize,
@@ -210,14 +210,18 @@ impl<'v, 't> Selection<'v, 't> {
         };
         let may_repeat = total > 1 && eligible.duplicates() > 0;
         let draws = capacity.min(total);
-        let order = if may_repeat {
-            if draws > FEW { Order::Runs } else { Order::Few }
-        } else if draws >= LISTED_MIN && total / LISTED_RATIO <= draws {
-            Order::Listed
-        } else if draws > FEW {
-            Order::Many
+        let method = if may_repeat {
+            if draws > MAX_FEW_DRAWS {
+                DrawMethod::Runs
+            } else {
+                DrawMethod::Few
+            }
+        } else if draws >= MIN_LISTED_DRAWS && total / MAX_LISTED_RATIO <= draws {
+            DrawMethod::Listed
+        } else if draws > MAX_FEW_DRAWS {
+            DrawMethod::Many
         } else {
-            Order::Few
+            DrawMethod::Few
         };
         scratch.drawn.clear();
         scratch.seen.clear();
@@ -229,18 +233,18 @@ impl<'v, 't> Selection<'v, 't> {
             may_repeat,
             scratch,
             random,
-            order,
+            method,
             total,
-            left: total,
+            remaining: total,
         };
-        match order {
-            Order::Few | Order::Given => {}
-            Order::Listed => {
+        match method {
+            DrawMethod::Few | DrawMethod::InOrder => {}
+            DrawMethod::Listed => {
                 selection.scratch.undrawn.clear();
                 selection.scratch.undrawn.extend(0..total);
             }
-            Order::Many => selection.scratch.moved.clear(),
-            Order::Runs => selection.shuffle_runs(),
+            DrawMethod::Many => selection.scratch.moved.clear(),
+            DrawMethod::Runs => selection.shuffle_runs(),
         }
         selection
     }
@@ -249,7 +253,7 @@ impl<'v, 't> Selection<'v, 't> {
     #[cold]
     pub(crate) fn in_order(
         eligible: &'v Eligible,
-        kind: Kind,
+        kind: RecordKind,
         positions: &[usize],
         scratch: &'t mut Scratch,
         random: &'t mut Random,
@@ -258,19 +262,19 @@ impl<'v, 't> Selection<'v, 't> {
             eligible
                 .instances()
                 .get(*at)
-                .is_some_and(|it| kind.fits(it))
+                .is_some_and(|it| kind.is_produced_by(it))
         };
         scratch.listed = positions.iter().copied().filter(fits).collect();
         scratch.seen_many.clear();
         Self {
-            order: Order::Given,
+            method: DrawMethod::InOrder,
             ..Self::new(eligible, kind, Spans::default(), true, 0, scratch, random)
         }
     }
 
     /// Returns whether there is anything left to draw.
-    pub(crate) fn is_possible(&self) -> bool {
-        self.left > 0
+    pub(crate) fn has_remaining(&self) -> bool {
+        self.remaining > 0
     }
 
     fn position_of(&self, number: usize) -> Option<usize> {
@@ -287,61 +291,64 @@ impl<'v, 't> Selection<'v, 't> {
     }
 
     fn draw(&mut self) -> Option<usize> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return None;
         }
-        match self.order {
-            Order::Few => self.draw_few(),
-            Order::Listed => {
+        match self.method {
+            DrawMethod::Few => self.draw_few(),
+            DrawMethod::Listed => {
                 // `undrawn` holds exactly `left` numbers.
-                let place = self.random.below(self.left);
-                self.left -= 1;
-                Some(self.scratch.undrawn.swap_remove(place))
+                let index = self.random.below(self.remaining);
+                self.remaining -= 1;
+                Some(self.scratch.undrawn.swap_remove(index))
             }
-            Order::Many => Some(self.draw_many()),
-            Order::Given => {
-                self.left -= 1;
-                Some(self.total - self.left - 1)
+            DrawMethod::Many => Some(self.draw_many()),
+            DrawMethod::InOrder => {
+                self.remaining -= 1;
+                Some(self.total - self.remaining - 1)
             }
-            Order::Runs => {
-                self.left -= 1;
-                self.scratch.runs.get(self.left).map(|(_, start)| *start)
+            DrawMethod::Runs => {
+                self.remaining -= 1;
+                self.scratch
+                    .runs
+                    .get(self.remaining)
+                    .map(|(_, start)| *start)
             }
         }
     }
 
     fn draw_few(&mut self) -> Option<usize> {
-        let mut number = self.random.below(self.left);
-        let mut place = 0;
+        let mut number = self.random.below(self.remaining);
+        let mut index = 0;
         for (start, length) in &self.scratch.drawn {
             if number < *start {
                 break;
             }
             number += length;
-            place += 1;
+            index += 1;
         }
         let run = if self.may_repeat {
             self.run(number)?
         } else {
             number..number + 1
         };
-        self.left -= run.len();
-        if self.left > 0 {
-            self.scratch.drawn.insert(place, (run.start, run.len()));
+        self.remaining -= run.len();
+        if self.remaining > 0 {
+            self.scratch.drawn.insert(index, (run.start, run.len()));
         }
         Some(number)
     }
 
     fn draw_many(&mut self) -> usize {
         let moved = &mut self.scratch.moved;
-        let first = self.total - self.left;
-        let chosen = first + self.random.below(self.left);
-        let here = moved.remove(&first).unwrap_or(first);
-        self.left -= 1;
+        let first = self.total - self.remaining;
+        let chosen = first + self.random.below(self.remaining);
+        let current = moved.remove(&first).unwrap_or(first);
+        self.remaining -= 1;
         if chosen == first {
-            here
+            current
         } else {
-            moved.insert(chosen, here).unwrap_or(chosen)
+            moved.insert(chosen, current).unwrap_or(chosen)
         }
     }
 
@@ -352,7 +359,8 @@ impl<'v, 't> Selection<'v, 't> {
         self.scratch.seen_many.clear();
         let mut start = 0;
         while start < self.total {
-            let length = 1 + self.equal_steps(start, self.total - start - 1, |step| start + step);
+            let length =
+                1 + self.count_equal_neighbours(start, self.total - start - 1, |step| start + step);
             let weight = f64::from(u32::try_from(length).unwrap_or(u32::MAX));
             let key = self.random.fraction().ln() / weight;
             self.scratch.runs.push((key, start));
@@ -362,42 +370,48 @@ impl<'v, 't> Selection<'v, 't> {
         self.scratch.runs.sort_unstable_by(|left, right| {
             left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal)
         });
-        self.left = self.scratch.runs.len();
+        self.remaining = self.scratch.runs.len();
     }
 
     /// Returns the range around `number` whose instances produce the same record.
     fn run(&self, number: usize) -> Option<Range<usize>> {
         self.instance(number)?;
-        let before = self.equal_steps(number, number, |step| number - step);
-        let after = self.equal_steps(number, self.total - number - 1, |step| number + step);
+        let before = self.count_equal_neighbours(number, number, |step| number - step);
+        let after =
+            self.count_equal_neighbours(number, self.total - number - 1, |step| number + step);
         Some(number - before..number + after + 1)
     }
 
     /// Counts the neighbours of `number` that produce the same record, up to `limit`, by
     /// exponential and then binary search. `at` maps a distance to an index.
-    fn equal_steps(&self, number: usize, limit: usize, at: impl Fn(usize) -> usize) -> usize {
+    fn count_equal_neighbours(
+        &self,
+        number: usize,
+        limit: usize,
+        at: impl Fn(usize) -> usize,
+    ) -> usize {
         let Some(instance) = self.instance(number) else {
             return 0;
         };
         let equal = |step: usize| {
             let other = self.instance(at(step));
-            other.is_some_and(|other| stands_beside(self.kind, instance, other))
+            other.is_some_and(|other| is_same_run(self.kind, instance, other))
         };
-        let (mut least, mut step) = (0, 1);
+        let (mut low, mut step) = (0, 1);
         while step <= limit && equal(step) {
-            least = step;
+            low = step;
             step *= 2;
         }
-        let mut most = step.min(limit + 1);
-        while least + 1 < most {
-            let middle = least.midpoint(most);
+        let mut high = step.min(limit + 1);
+        while low + 1 < high {
+            let middle = low.midpoint(high);
             if equal(middle) {
-                least = middle;
+                low = middle;
             } else {
-                most = middle;
+                high = middle;
             }
         }
-        least
+        low
     }
 
     /// Returns whether the record of `instance` has not been drawn yet. Duplicates need not be
@@ -406,7 +420,7 @@ impl<'v, 't> Selection<'v, 't> {
         let Some(key) = key(self.kind, instance) else {
             return true;
         };
-        if self.order != Order::Few {
+        if self.method != DrawMethod::Few {
             return self.scratch.seen_many.insert(key);
         }
         let is_new = !self.scratch.seen.contains(&key);
@@ -434,27 +448,27 @@ impl<'v> Iterator for Selection<'v, '_> {
 
 /// Returns whether `other`, which is near `instance` in a subset's order, produces the same record,
 /// as does everything between them.
-fn stands_beside(kind: Kind, instance: &InstanceView, other: &InstanceView) -> bool {
+fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) -> bool {
     let alike = instance.family() == other.family()
         && instance.warning == other.warning
         && instance.v4 == other.v4;
     alike
         && match kind {
-            Kind::V4 => true,
-            Kind::V6 => instance.v6 == other.v6,
-            Kind::Any | Kind::Host | Kind::Target => {
+            RecordKind::V4 => true,
+            RecordKind::V6 => instance.v6 == other.v6,
+            RecordKind::Any | RecordKind::Host | RecordKind::Target => {
                 instance.v6 == other.v6 && key(kind, instance) == key(kind, other)
             }
         }
 }
 
-fn key(kind: Kind, instance: &InstanceView) -> Option<Key> {
+fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
     match kind {
-        Kind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
-        Kind::V6 => instance.v6.map(|ip| Key::Address(ip.into())),
-        Kind::Any => instance.any().map(Key::Address),
-        Kind::Host => instance.host().map(|host| Key::Named(hash(1, host), 0)),
-        Kind::Target => Some(match &instance.target {
+        RecordKind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
+        RecordKind::V6 => instance.v6.map(|ip| Key::Address(ip.into())),
+        RecordKind::Any => instance.any().map(Key::Address),
+        RecordKind::Host => instance.host().map(|host| Key::Named(hash(1, host), 0)),
+        RecordKind::Target => Some(match &instance.target {
             Target::V4(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::V6(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::Node => {
@@ -467,10 +481,10 @@ fn key(kind: Kind, instance: &InstanceView) -> Option<Key> {
 }
 
 /// A case-insensitive 128-bit FNV-1a hash. `namespace` distinguishes node names from host names.
-fn hash(what: u8, name: &[u8]) -> u128 {
+fn hash(namespace: u8, name: &[u8]) -> u128 {
     let mut state = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
-    for octet in [what].iter().chain(name) {
-        state ^= u128::from(octet.to_ascii_lowercase());
+    for byte in [namespace].iter().chain(name) {
+        state ^= u128::from(byte.to_ascii_lowercase());
         state = state.wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
     }
     state

@@ -3,55 +3,58 @@ use std::collections::BTreeSet;
 use herald_types::{Address, Status};
 
 use super::*;
-use crate::tests::world::World;
+use crate::tests::fixture::Fixture;
 
 /// Builds a service whose instances have these addresses, numbered within 10.1.x.x.
-fn service(addresses: impl IntoIterator<Item = usize>) -> World {
-    let mut world = World::new();
-    world.node("n1", "10.0.0.1");
+fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.node("n1", "10.0.0.1");
     for (number, address) in addresses.into_iter().enumerate() {
         let (high, low) = (address / 250, address % 250);
-        world.instance("n1", &format!("web-{number}"), |service| {
+        fixture.instance("n1", &format!("web-{number}"), |service| {
             service.address = Address::from_text(&format!("10.1.{high}.{low}"));
         });
     }
-    world
+    fixture
 }
 
-fn with_eligible<R>(world: &World, then: impl FnOnce(&Eligible) -> R) -> R {
-    let slot = world.sources.catalog.dns().service(b"web").unwrap();
+fn with_eligible<R>(fixture: &Fixture, then: impl FnOnce(&Eligible) -> R) -> R {
+    let slot = fixture.sources.catalog.dns().service(b"web").unwrap();
     then(slot.load().as_ref().unwrap().all.eligible(false))
 }
 
 /// Draws all instances, and returns the method used and the addresses in order.
-fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (Order, Vec<IpAddr>) {
+fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (DrawMethod, Vec<IpAddr>) {
     let mut scratch = Scratch::default();
-    let spans = Spans::of(eligible, Kind::V4, false);
-    let choice = Selection::new(
+    let spans = Spans::for_kind(eligible, RecordKind::V4, false);
+    let selection = Selection::new(
         eligible,
-        Kind::V4,
+        RecordKind::V4,
         spans,
         false,
         capacity,
         &mut scratch,
         random,
     );
-    let order = choice.order;
-    (order, choice.filter_map(|(_, view)| view.any()).collect())
+    let order = selection.method;
+    (
+        order,
+        selection.filter_map(|(_, view)| view.any()).collect(),
+    )
 }
 
 #[test]
-fn every_way_of_drawing_draws_each_instance_once() {
+fn every_method_draws_each_instance_once() {
     let mut random = Random::from_seed(3);
     for (instances, capacity, expected) in [
-        (100, 3, Order::Few),
-        (100, 20, Order::Listed),
-        (3000, 100, Order::Few),
-        (3000, 150, Order::Many),
-        (3000, 4000, Order::Listed),
+        (100, 3, DrawMethod::Few),
+        (100, 20, DrawMethod::Listed),
+        (3000, 100, DrawMethod::Few),
+        (3000, 150, DrawMethod::Many),
+        (3000, 4000, DrawMethod::Listed),
     ] {
-        let world = service(0..instances);
-        with_eligible(&world, |eligible| {
+        let fixture = service(0..instances);
+        with_eligible(&fixture, |eligible| {
             let (order, drawn) = draw(eligible, capacity, &mut random);
             assert_eq!(order, expected);
             assert_eq!(drawn.len(), instances);
@@ -61,17 +64,17 @@ fn every_way_of_drawing_draws_each_instance_once() {
 }
 
 #[test]
-fn equal_records_are_drawn_once_wherever_they_stand() {
+fn duplicate_records_are_drawn_once() {
     let mut random = Random::from_seed(4);
     // Runs of 1 to 60 instances, some of which are in warning state.
     let addresses = (1..=60_usize).flat_map(|run| std::iter::repeat_n(run, run));
-    let mut world = service(addresses);
+    let mut fixture = service(addresses);
     for number in (0..1800).step_by(37) {
         let id = format!("web-{number}");
-        world.check("n1", &id, Some(&id), Status::Warning);
+        fixture.check("n1", &id, Some(&id), Status::Warning);
     }
-    with_eligible(&world, |eligible| {
-        for (capacity, expected) in [(3, Order::Few), (4000, Order::Runs)] {
+    with_eligible(&fixture, |eligible| {
+        for (capacity, expected) in [(3, DrawMethod::Few), (4000, DrawMethod::Runs)] {
             let (order, drawn) = draw(eligible, capacity, &mut random);
             assert_eq!(order, expected);
             assert_eq!(drawn.len(), 60);
@@ -82,11 +85,11 @@ fn equal_records_are_drawn_once_wherever_they_stand() {
 
 /// The odds match a shuffle of all instances in which only the first with each address counts.
 #[test]
-fn an_address_of_more_instances_comes_first_more_often() {
+fn shared_address_comes_first_more_often() {
     let mut random = Random::from_seed(5);
     let shared = std::iter::repeat_n(1, 300);
-    let world = service(shared.chain(2..102));
-    with_eligible(&world, |eligible| {
+    let fixture = service(shared.chain(2..102));
+    with_eligible(&fixture, |eligible| {
         for capacity in [3, 4000] {
             let first = |random: &mut Random| draw(eligible, capacity, random).1[0];
             let shared = IpAddr::from([10, 1, 0, 1]);
@@ -99,8 +102,8 @@ fn an_address_of_more_instances_comes_first_more_often() {
 #[test]
 fn each_instance_is_first_about_equally_often() {
     let mut random = Random::from_seed(6);
-    let world = service(0..40);
-    with_eligible(&world, |eligible| {
+    let fixture = service(0..40);
+    with_eligible(&fixture, |eligible| {
         for capacity in [3, 40] {
             let mut counts = HashMap::<IpAddr, usize>::new();
             for _ in 0..8000 {
@@ -117,24 +120,24 @@ fn each_instance_is_first_about_equally_often() {
 }
 
 #[test]
-fn a_listed_choice_draws_from_the_list_only() {
+fn listed_selection_draws_only_from_the_list() {
     let mut random = Random::from_seed(7);
-    let world = service(0..50);
-    with_eligible(&world, |eligible| {
+    let fixture = service(0..50);
+    with_eligible(&fixture, |eligible| {
         let mut scratch = Scratch::default();
-        let spans = Spans::of(eligible, Kind::Target, false);
+        let spans = Spans::for_kind(eligible, RecordKind::Target, false);
         let count = scratch.list(eligible, &spans, |view| view.v4.unwrap().octets()[3] < 10);
         assert_eq!(count, 10);
-        let choice = Selection::new(
+        let selection = Selection::new(
             eligible,
-            Kind::Target,
+            RecordKind::Target,
             spans,
             true,
             3,
             &mut scratch,
             &mut random,
         );
-        let drawn: BTreeSet<usize> = choice.map(|(position, _)| position).collect();
+        let drawn: BTreeSet<usize> = selection.map(|(position, _)| position).collect();
         assert_eq!(drawn, (0..10).collect());
     });
 }

@@ -4,18 +4,18 @@
 //! clients expect.
 
 use herald_base::document::{Dialect, Fields};
-use herald_local::{CheckDefinition, CheckDraft, DraftError, ServiceDefinition, ServiceDraft};
+use herald_local::{CheckDefinition, DefinitionError, RawCheck, RawService, ServiceDefinition};
 
 use crate::error::ApiError;
 use crate::extract::ApiBody;
 
 /// Body of `PUT /v1/agent/service/register`.
 #[derive(Debug)]
-pub(crate) struct ServiceBody(ServiceDraft);
+pub(crate) struct ServiceBody(RawService);
 
 /// Body of `PUT /v1/agent/check/register`.
 #[derive(Debug)]
-pub(crate) struct CheckBody(CheckDraft);
+pub(crate) struct CheckBody(RawCheck);
 
 /// Body of `PUT /v1/agent/check/update/:id`.
 #[derive(Debug, Default, PartialEq)]
@@ -28,7 +28,7 @@ pub(crate) struct UpdateBody {
 
 impl ApiBody for ServiceBody {
     const DIALECT: Dialect = Dialect::StrictBody;
-    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(ServiceDraft::from_fields(fields));
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(RawService::from_fields(fields));
 }
 
 impl ServiceBody {
@@ -46,7 +46,7 @@ impl ServiceBody {
 
 impl ApiBody for CheckBody {
     const DIALECT: Dialect = Dialect::StrictBody;
-    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(CheckDraft::from_fields(fields));
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(RawCheck::from_fields(fields));
 }
 
 impl CheckBody {
@@ -61,8 +61,8 @@ impl CheckBody {
     }
 }
 
-impl From<DraftError> for ApiError {
-    fn from(error: DraftError) -> Self {
+impl From<DefinitionError> for ApiError {
+    fn from(error: DefinitionError) -> Self {
         Self::bad_request(error.to_string())
     }
 }

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use herald_local::{CHECK_FIELDS, Mechanism};
+use herald_local::{CHECK_FIELDS, CheckKind};
 use herald_types::{CheckType, Weights};
 
 use super::*;
@@ -26,7 +26,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 #[test]
-fn a_name_is_enough() {
+fn service_needs_only_a_name() {
     let definition = service(r#"{"Name":"web"}"#).unwrap();
     assert_eq!(definition.service.id.as_str(), "web");
     assert_eq!(definition.service.weights, Weights::default());
@@ -56,11 +56,11 @@ fn spring_cloud_consul_registers_with_an_http_check() {
 fn spring_cloud_consul_registers_with_a_ttl_check() {
     let definition =
         service(r#"{"ID":"app","Name":"app","Check":{"TTL":"30s","Status":null}}"#).unwrap();
-    assert_eq!(definition.checks[0].mechanism, Mechanism::Ttl(seconds(30)));
+    assert_eq!(definition.checks[0].mechanism, CheckKind::Ttl(seconds(30)));
 }
 
 #[test]
-fn python_consul_writes_its_keys_in_lower_case() {
+fn python_consul_sends_lowercase_keys() {
     let definition = service(
         r#"{"name":"foo","id":"f1","address":"10.0.0.2","port":5000,"tags":["a"],
             "enabletagoverride":true,"meta":{"k":"v"},"weights":{"passing":3,"warning":1},
@@ -78,12 +78,12 @@ fn python_consul_writes_its_keys_in_lower_case() {
         panic!("{:?}", definition.checks);
     };
     assert_eq!(ttl.id.as_ref().unwrap().as_str(), "b1");
-    assert_eq!(ttl.mechanism, Mechanism::Ttl(seconds(20)));
+    assert_eq!(ttl.mechanism, CheckKind::Ttl(seconds(20)));
     assert_eq!(http.mechanism.check_type(), CheckType::Http);
 }
 
 #[test]
-fn python_consul_registers_checks_by_themselves() {
+fn python_consul_registers_standalone_checks() {
     let definition =
         check(r#"{"name":"disk","id":"d1","ttl":"10s","notes":"n","serviceid":"f1"}"#).unwrap();
     assert_eq!(definition.id.unwrap().as_str(), "d1");
@@ -91,7 +91,7 @@ fn python_consul_registers_checks_by_themselves() {
 }
 
 #[test]
-fn every_field_of_a_check_is_taken_in_every_spelling() {
+fn every_check_field_is_accepted_in_every_spelling() {
     let spellings = [
         |name: &str| name.to_owned(),
         |name: &str| name.replace('_', ""),
@@ -106,7 +106,7 @@ fn every_field_of_a_check_is_taken_in_every_spelling() {
         let [own] = &own.checks[..] else {
             panic!("{own:?}");
         };
-        let Mechanism::Http(_, http) = &own.mechanism else {
+        let CheckKind::Http(_, http) = &own.mechanism else {
             panic!("{own:?}");
         };
         assert!(http.disable_redirects && http.tls_skip_verify);
@@ -121,7 +121,7 @@ fn every_field_of_a_check_is_taken_in_every_spelling() {
 }
 
 #[test]
-fn a_service_may_say_where_it_is_in_the_words_of_later_versions() {
+fn service_accepts_fields_of_newer_consul_versions() {
     let port = |fields: &str| {
         let definition = service(&format!(r#"{{"Name":"web",{fields}}}"#))?;
         Ok::<_, String>(definition.service.port)
@@ -141,7 +141,7 @@ fn a_service_may_say_where_it_is_in_the_words_of_later_versions() {
 }
 
 #[test]
-fn what_is_no_address_is_refused_and_the_field_is_named() {
+fn invalid_address_is_rejected_with_field_name() {
     for fields in [
         r#""Address":"http://localhost""#,
         r#""Address":"10.0.0.9:8080""#,
@@ -156,7 +156,7 @@ fn what_is_no_address_is_refused_and_the_field_is_named() {
 }
 
 #[test]
-fn snake_case_is_taken_where_the_reference_does() {
+fn snake_case_is_accepted_as_in_consul() {
     let definition = service(
         r#"{"name":"a","enable_tag_override":true,
             "tagged_addresses":{"lan":{"address":"10.0.0.1","port":1}},
@@ -176,11 +176,11 @@ fn snake_case_is_taken_where_the_reference_does() {
 }
 
 #[test]
-fn a_ping_uses_tls_unless_told_otherwise_and_grpc_only_if_told() {
+fn tls_defaults_on_for_h2ping_and_off_for_grpc() {
     let tls = |fields: &str| {
         let body = format!(r#"{{"name":"a","interval":"1s",{fields}}}"#);
         match check(&body).unwrap().mechanism {
-            Mechanism::H2Ping { tls, .. } | Mechanism::Grpc { tls, .. } => tls,
+            CheckKind::H2Ping { tls, .. } | CheckKind::Grpc { tls, .. } => tls,
             other => panic!("{other:?}"),
         }
     };
@@ -191,14 +191,14 @@ fn a_ping_uses_tls_unless_told_otherwise_and_grpc_only_if_told() {
 }
 
 #[test]
-fn empty_checks_are_no_checks() {
+fn empty_checks_are_ignored() {
     let definition =
         service(r#"{"Name":"a","Check":{},"Checks":[{},null,{"Name":null}]}"#).unwrap();
     assert!(definition.checks.is_empty());
 }
 
 #[test]
-fn checks_come_before_check() {
+fn checks_list_precedes_single_check() {
     let definition =
         service(r#"{"Name":"a","Check":{"TTL":"1s"},"Checks":[{"TTL":"2s"}]}"#).unwrap();
     let ttls: Vec<_> = definition
@@ -210,12 +210,12 @@ fn checks_come_before_check() {
 }
 
 #[test]
-fn what_follows_the_body_is_ignored() {
+fn trailing_data_after_body_is_ignored() {
     assert!(service(r#"{"Name":"a"} junk"#).is_ok());
 }
 
 /// Asserts that each body is rejected with 400 and the given message.
-fn refuses(cases: &[(&str, &str)]) {
+fn assert_rejected(cases: &[(&str, &str)]) {
     for (body, expected) in cases {
         let expected = format!("400 {expected}");
         assert_eq!(service(body).unwrap_err(), expected, "{body}");
@@ -223,8 +223,8 @@ fn refuses(cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn bodies_that_cannot_be_decoded_are_refused() {
-    refuses(&[
+fn undecodable_bodies_are_rejected() {
+    assert_rejected(&[
         ("", "Request decode failed: EOF"),
         (r#"{"Name":"a""#, "Request decode failed: unexpected EOF"),
         (
@@ -263,9 +263,9 @@ fn bodies_that_cannot_be_decoded_are_refused() {
 }
 
 #[test]
-fn services_without_meaning_are_refused() {
+fn invalid_services_are_rejected() {
     let label = "x".repeat(64);
-    refuses(&[
+    assert_rejected(&[
         ("{}", "Missing service name"),
         (r#"{"Name":null}"#, "Missing service name"),
         (
@@ -286,14 +286,14 @@ fn services_without_meaning_are_refused() {
 }
 
 #[test]
-fn metadata_has_its_limits() {
+fn metadata_limits_are_enforced() {
     let (key, value) = ("k".repeat(129), "v".repeat(513));
     let many: Vec<_> = (0..65).map(|n| format!(r#""k{n}":"""#)).collect();
     let many = many.join(",");
     let pair = |key: &str, value: &str, reason: &str| {
         format!("Invalid Service Meta: Couldn't load metadata pair ('{key}', '{value}'): {reason}")
     };
-    refuses(&[
+    assert_rejected(&[
         (
             r#"{"Name":"a","Meta":{"a\tb":"x"}}"#,
             &pair("a\tb", "x", "Key contains invalid characters"),
@@ -314,8 +314,8 @@ fn metadata_has_its_limits() {
 }
 
 #[test]
-fn checks_of_services_without_meaning_are_refused() {
-    refuses(&[
+fn invalid_service_checks_are_rejected() {
+    assert_rejected(&[
         (
             r#"{"Name":"a","Check":{"TTL":"1s","Status":"PASSING"}}"#,
             "Status for checks must 'passing', 'warning', 'critical'",
@@ -340,7 +340,7 @@ fn checks_of_services_without_meaning_are_refused() {
 }
 
 #[test]
-fn an_http_check_without_a_scheme_is_refused_with_what_was_meant() {
+fn http_check_without_scheme_is_rejected_with_suggestion() {
     let body = |url| format!(r#"{{"Name":"a","Check":{{"HTTP":"{url}","Interval":"1s"}}}}"#);
     for (url, meant) in [
         ("localhost:80/health", "http://localhost:80/health"),
@@ -349,7 +349,7 @@ fn an_http_check_without_a_scheme_is_refused_with_what_was_meant() {
         ("tcp://a:80", "http://a:80"),
     ] {
         let text = "Invalid check: HTTP must begin with http:// or https://, as in";
-        refuses(&[(&body(url), &format!("{text} \"{meant}\""))]);
+        assert_rejected(&[(&body(url), &format!("{text} \"{meant}\""))]);
     }
     for url in ["http://a", "HTTPS://a/b", "/health", " http://a/"] {
         assert!(service(&body(url)).is_ok(), "{url}");
@@ -357,7 +357,7 @@ fn an_http_check_without_a_scheme_is_refused_with_what_was_meant() {
 }
 
 #[test]
-fn bad_checks_are_refused_with_field_value_and_limit() {
+fn invalid_checks_are_rejected_with_field_value_and_limit() {
     for (body, expected) in [
         (r#"{"TTL":"1s"}"#, "Missing check name"),
         (
@@ -422,24 +422,24 @@ fn status<T>(result: Result<T, ApiError>) -> Option<u16> {
 
 proptest! {
     #[test]
-    fn any_json_is_taken_or_refused_with_400(text in body(FIELDS)) {
-        let octets = text.as_bytes();
-        let service = decode_body(octets).and_then(ServiceBody::validate);
-        let check = decode_body(octets).and_then(CheckBody::validate);
-        let update = decode_body::<UpdateBody>(octets);
+    fn any_json_is_accepted_or_gets_400(text in body(FIELDS)) {
+        let bytes = text.as_bytes();
+        let service = decode_body(bytes).and_then(ServiceBody::validate);
+        let check = decode_body(bytes).and_then(CheckBody::validate);
+        let update = decode_body::<UpdateBody>(bytes);
         for status in [status(service), status(check), status(update)] {
             prop_assert!(matches!(status, None | Some(400)), "{status:?}");
         }
     }
 
     #[test]
-    fn any_octets_are_taken_or_refused(octets in proptest::collection::vec(any::<u8>(), 0..64)) {
-        drop(decode_body::<ServiceBody>(&octets));
-        drop(decode_body::<CheckBody>(&octets));
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        drop(decode_body::<ServiceBody>(&bytes));
+        drop(decode_body::<CheckBody>(&bytes));
     }
 
     #[test]
-    fn what_is_taken_has_checked_values(name in ".{0,80}", port in any::<i32>()) {
+    fn accepted_services_have_valid_values(name in ".{0,80}", port in any::<i32>()) {
         let body = serde_json::json!({"Name": name, "Port": port}).to_string();
         let is_label = (1..=63).contains(&name.len()) && !name.contains('.');
         let is_port = (0..=65_535).contains(&port);

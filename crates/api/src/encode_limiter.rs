@@ -1,0 +1,146 @@
+//! Limits how many large responses are encoded at once, so that they do not delay other requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+use herald_base::conn_limit::quota::{Quota, Reservation};
+
+/// Maximum wait for a permit.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of rows encoded inline, without a permit: about a millisecond of work.
+const MAX_INLINE_ROWS: usize = 200;
+/// Maximum total size of the forwarded responses that are waiting for a permit.
+const MAX_BACKLOG_BYTES: usize = 256 << 20;
+/// Typical size of a row in the agent RPC, in bytes.
+pub const TYPICAL_ROW_BYTES: usize = 1_000;
+
+/// A response was not encoded. No state changed; a retry may succeed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncodeLimitError {
+    /// Too many other large responses are being encoded.
+    #[error("too many large responses are waiting, try again")]
+    Busy,
+    /// The agent is stopping.
+    #[error("agent is stopping")]
+    Stopping,
+}
+
+/// Limits concurrent encoding of large responses, each of which needs a thread and a lot of memory.
+/// Clones share the limit. Default: four.
+#[derive(Clone, Debug)]
+pub struct EncodeLimiter {
+    permits: Arc<Semaphore>,
+    backlog: Quota,
+}
+
+impl Default for EncodeLimiter {
+    fn default() -> Self {
+        Self::new(4)
+    }
+}
+
+impl EncodeLimiter {
+    fn new(count: usize) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(count)),
+            backlog: Quota::new(MAX_BACKLOG_BYTES),
+        }
+    }
+
+    /// Reserves `bytes` for a forwarded response that is waiting to be encoded, until the
+    /// reservation is dropped.
+    ///
+    /// # Errors
+    /// [`EncodeLimitError::Busy`].
+    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, EncodeLimitError> {
+        // Small responses never wait, and no single response is too large to admit.
+        let counted = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
+        let reservation = self.backlog.try_reserve(counted.min(MAX_BACKLOG_BYTES / 2));
+        reservation.ok_or(EncodeLimitError::Busy)
+    }
+
+    /// Runs the encoder inline if there are few `rows`, and otherwise like [`EncodeLimiter::run`].
+    ///
+    /// # Errors
+    /// [`EncodeLimitError`].
+    pub async fn run_sized<T: Send + 'static>(
+        &self,
+        rows: usize,
+        encode: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, EncodeLimitError> {
+        if rows <= MAX_INLINE_ROWS {
+            return Ok(encode());
+        }
+        self.run(encode).await
+    }
+
+    /// Acquires a permit and runs the encoder on a blocking thread. The permit is held until the
+    /// encoder finishes, even if the client disconnects.
+    ///
+    /// # Errors
+    /// [`EncodeLimitError`].
+    pub async fn run<T: Send + 'static>(
+        &self,
+        encode: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, EncodeLimitError> {
+        let permit =
+            tokio::time::timeout(ACQUIRE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
+        let permit = permit.map_err(|_| EncodeLimitError::Busy)?;
+        let permit = permit.map_err(|_| EncodeLimitError::Stopping)?;
+        let encoded = tokio::task::spawn_blocking(move || {
+            let encoded = encode();
+            drop(permit);
+            encoded
+        });
+        encoded.await.map_err(|_| EncodeLimitError::Stopping)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::sync_channel;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn permit_is_held_after_the_client_disconnects() {
+        let limiter = EncodeLimiter::new(1);
+        let (started, has_started) = tokio::sync::oneshot::channel();
+        let (finish, may_finish) = sync_channel::<()>(1);
+        let encode = move || {
+            started.send(()).unwrap();
+            may_finish.recv().unwrap();
+        };
+        tokio::select! {
+            _ = limiter.run(encode) => unreachable!("it may not finish yet"),
+            started = has_started => started.unwrap(),
+        }
+        assert_eq!(limiter.permits.available_permits(), 0);
+        finish.send(()).unwrap();
+        assert!(limiter.run(|| 7).await.is_ok_and(|value| value == 7));
+    }
+
+    #[test]
+    fn backlog_of_forwarded_responses_is_limited_in_bytes() {
+        let limiter = EncodeLimiter::default();
+        let huge = [(); 2].map(|()| limiter.reserve(usize::MAX).unwrap());
+        assert_eq!(
+            limiter.reserve(1 << 20).unwrap_err(),
+            EncodeLimitError::Busy
+        );
+        assert!(limiter.reserve(1_000).is_ok());
+        drop(huge);
+        assert!(limiter.reserve(1 << 20).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_a_permit_times_out() {
+        let limiter = EncodeLimiter::new(0);
+        assert_eq!(
+            limiter.run(|| ()).await.unwrap_err(),
+            EncodeLimitError::Busy
+        );
+    }
+}

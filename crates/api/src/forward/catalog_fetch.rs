@@ -1,0 +1,114 @@
+//! Fetches part of the catalog from the servers.
+
+use futures_util::future::select_all;
+
+use herald_store::State;
+use herald_store::catalog::fragment::Fragment;
+use herald_types::{Index, NodeName, RequestContext};
+
+use super::Forwarder;
+use crate::methods::{catalog, health, internal};
+use crate::wire::{NodeRequest, QueryMeta, ResponseRows, decode, encode, read_response};
+use crate::{MethodError, Read as _, ReadMeta};
+
+/// The part of the catalog to fetch.
+#[derive(Clone, Copy, Debug)]
+pub enum CatalogSubset<'a> {
+    /// All nodes, services and checks.
+    All,
+    /// One node with its services and checks.
+    Node(&'a NodeName),
+    /// The checks on one node.
+    Checks(&'a NodeName),
+}
+
+impl<'a> CatalogSubset<'a> {
+    /// Returns the node's name, or an empty string for all nodes.
+    pub fn node(self) -> &'a str {
+        match self {
+            Self::All => "",
+            Self::Node(name) | Self::Checks(name) => name.as_str(),
+        }
+    }
+}
+
+impl Forwarder {
+    /// Fetches the whole catalog, blocking on the index of its services and nodes. Checks change
+    /// too often to refetch everything each time, so they count only if the read depends on them.
+    pub(crate) async fn fetch_all_instances(
+        &self,
+        context: &RequestContext,
+        watches_checks: bool,
+    ) -> Result<(State, ReadMeta), MethodError> {
+        let non_blocking = RequestContext {
+            index: None,
+            ..context.clone()
+        };
+        let mut methods = vec![catalog::ListServices::METHOD, catalog::ListNodes::METHOD];
+        methods.extend(watches_checks.then_some(health::ChecksInState::METHOD));
+        let polls = methods
+            .iter()
+            .map(|it| Box::pin(self.fetch_index(context, it)));
+        // Block until any one list changes, then read the other indexes without blocking.
+        let (first, position, _) = select_all(polls).await;
+        let mut index = first?;
+        methods.remove(position);
+        for other in methods {
+            index = index.max(self.fetch_index(&non_blocking, other).await?);
+        }
+        // Fetch the rows last, so that they are at least as new as the index.
+        let (fragment, meta) = self
+            .fetch_fragment(&non_blocking, CatalogSubset::All)
+            .await?;
+        Ok((
+            State::from_catalog(fragment.finish(index), index),
+            ReadMeta { index, ..meta },
+        ))
+    }
+
+    /// Fetches part of the catalog and builds a state from it.
+    pub(crate) async fn fetch_subset(
+        &self,
+        context: &RequestContext,
+        subset: CatalogSubset<'_>,
+    ) -> Result<State, MethodError> {
+        let (fragment, meta) = self.fetch_fragment(context, subset).await?;
+        Ok(State::from_catalog(fragment.finish(meta.index), meta.index))
+    }
+
+    async fn fetch_index(
+        &self,
+        context: &RequestContext,
+        method: &str,
+    ) -> Result<Index, MethodError> {
+        let bytes = self.read(context, method, &encode(&())).await?;
+        Ok(ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?).index)
+    }
+
+    async fn fetch_fragment(
+        &self,
+        context: &RequestContext,
+        subset: CatalogSubset<'_>,
+    ) -> Result<(Fragment, ReadMeta), MethodError> {
+        let request = encode(&NodeRequest {
+            node: subset.node().into(),
+            ..NodeRequest::default()
+        });
+        let mut fragment = Fragment::default();
+        if let CatalogSubset::Node(_) = subset {
+            let bytes = self
+                .read(context, catalog::NodeServices::METHOD, &request)
+                .await?;
+            read_response(&bytes, ResponseRows::NodeServices, &mut fragment)?;
+        }
+        let (method, rows) = match subset {
+            CatalogSubset::All => (internal::NodeDump::METHOD, ResponseRows::Dump),
+            CatalogSubset::Node(_) | CatalogSubset::Checks(_) => {
+                (health::NodeChecks::METHOD, ResponseRows::Checks)
+            }
+        };
+        let bytes = self.read(context, method, &request).await?;
+        let meta = ReadMeta::from(read_response(&bytes, rows, &mut fragment)?);
+        Ok((fragment, meta))
+    }
+}

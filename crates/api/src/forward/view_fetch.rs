@@ -1,0 +1,268 @@
+//! Fetches one service, node or address from the servers, to update the DNS views.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use herald_base::clock;
+use herald_rpc::{BoxFuture, CallError, CallerError};
+use herald_store::catalog::Catalog;
+use herald_store::catalog::fragment::Fragment;
+use herald_store::catalog::state::AddressOwner;
+use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
+
+use super::{Forwarder, ServerPath};
+use crate::methods::{catalog, health, internal};
+use crate::views::{
+    CachedRead, MAX_LAST_CONTACT, ReadOptions, UpdateFuture, ViewContent, ViewKey, ViewSource,
+    ViewUpdate,
+};
+use crate::wire::{
+    DatacenterRequest, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, ResponseRows,
+    ServiceRequest, decode, encode, read_response,
+};
+use crate::{MethodError, Read as _, ReadMeta};
+
+/// How long to suspend heartbeats after a server rejects one, as earlier herald releases do.
+const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
+
+impl ViewSource for Forwarder {
+    fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
+        Box::pin(async move {
+            let update = self.fetch_update(key, options).await?;
+            let missing = update.content.is_none() && !options.is_watch;
+            if missing && !update.has_leader && options.consistency == Consistency::Stale {
+                // A partitioned server cannot know that a name does not exist, so confirm with the
+                // leader.
+                let fresh = ReadOptions {
+                    consistency: Consistency::Default,
+                    ..options.clone()
+                };
+                return self.fetch_update(key, &fresh).await;
+            }
+            Ok(update)
+        })
+    }
+
+    fn take_server_changed(&self) -> bool {
+        // Leave the flag for the views of the local datacenter to consume.
+        self.servers.path != ServerPath::Relayed && self.servers.rotation.take_first_changed()
+    }
+
+    fn heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        limit: Duration,
+    ) -> BoxFuture<'_, Option<ViewUpdate>> {
+        Box::pin(self.send_heartbeat(index, wait, limit))
+    }
+}
+
+impl Forwarder {
+    async fn fetch_update(
+        &self,
+        key: &ViewKey,
+        options: &ReadOptions,
+    ) -> Result<ViewUpdate, MethodError> {
+        match key {
+            ViewKey::Service(name) => self.fetch_service(name, options).await,
+            ViewKey::Node(name) => self.fetch_node(name, options).await,
+            ViewKey::Address(ip) => self.fetch_address_owner(*ip, options).await,
+            ViewKey::Read(read) => self.fetch_response(read, options).await,
+        }
+    }
+
+    async fn fetch_response(
+        &self,
+        read: &CachedRead,
+        options: &ReadOptions,
+    ) -> Result<ViewUpdate, MethodError> {
+        let context = RequestContext {
+            token: read.token.clone(),
+            index: (!read.is_polled).then_some(options.index),
+            ..self.view_context(options)
+        };
+        match self
+            .send_view_read(&context, read.method, &read.request, options)
+            .await
+        {
+            Ok(body) => {
+                Ok(empty_update(decode(&body)?)
+                    .with_content(Some(ViewContent::Response(body.into()))))
+            }
+            // The token or the prepared query was deleted, and the cached response must not outlive
+            // it.
+            Err(error)
+                if options.is_watch
+                    && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
+            {
+                Ok(ViewUpdate {
+                    index: Index(u64::MAX),
+                    last_contact: Duration::ZERO,
+                    has_leader: true,
+                    content: None,
+                })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn fetch_service(
+        &self,
+        name: &ServiceName,
+        options: &ReadOptions,
+    ) -> Result<ViewUpdate, MethodError> {
+        let request = encode(&ServiceRequest {
+            service_name: name.as_str().into(),
+            include_unreachable: true,
+            ..ServiceRequest::default()
+        });
+        let method = health::ServiceNodes::METHOD;
+        let (state, update) = self
+            .fetch_rows(method, &request, ResponseRows::Health, options)
+            .await?;
+        let exists = state.service(name).is_some();
+        Ok(update.with_content(exists.then(|| ViewContent::Service(Box::new(state)))))
+    }
+
+    async fn fetch_node(
+        &self,
+        name: &NodeName,
+        options: &ReadOptions,
+    ) -> Result<ViewUpdate, MethodError> {
+        let request = encode(&NodeRequest {
+            node: name.as_str().into(),
+            ..NodeRequest::default()
+        });
+        let (method, rows) = (catalog::NodeServices::METHOD, ResponseRows::NodeServices);
+        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let node = state.node(name).map(|entry| entry.node.clone());
+        Ok(update.with_content(node.map(ViewContent::Node)))
+    }
+
+    /// Finds the owner of an address: the first node by name, or else a service with an instance at
+    /// that address. The servers filter, so that their whole catalog is not transferred. Never
+    /// blocks.
+    async fn fetch_address_owner(
+        &self,
+        ip: IpAddr,
+        options: &ReadOptions,
+    ) -> Result<ViewUpdate, MethodError> {
+        let options = &ReadOptions {
+            index: Index::ZERO,
+            ..options.clone()
+        };
+        let (method, request) = (catalog::ListNodes::METHOD, address_request(ip, "Address"));
+        let (state, update) = self
+            .fetch_rows(method, &request, ResponseRows::Nodes, options)
+            .await?;
+        if let Some(entry) = state.nodes().next() {
+            let owner = AddressOwner::Node(entry.node.name.clone());
+            return Ok(update.with_content(Some(ViewContent::Owner(owner))));
+        }
+        let method = internal::ServiceDump::METHOD;
+        let request = address_request(ip, "Service.Address");
+        let (state, update) = self
+            .fetch_rows(method, &request, ResponseRows::Health, options)
+            .await?;
+        let service = state.services().next();
+        let owner = service.map(|entry| AddressOwner::Service(entry.name.clone()));
+        Ok(update.with_content(owner.map(ViewContent::Owner)))
+    }
+
+    async fn fetch_rows(
+        &self,
+        method: &str,
+        request: &[u8],
+        rows: ResponseRows,
+        options: &ReadOptions,
+    ) -> Result<(Catalog, ViewUpdate), MethodError> {
+        let context = self.view_context(options);
+        let bytes = self
+            .send_view_read(&context, method, request, options)
+            .await?;
+        let mut fragment = Fragment::with_wan_translation(self.config.should_translate(&context));
+        let update = empty_update(read_response(&bytes, rows, &mut fragment)?);
+        Ok((fragment.finish(update.index), update))
+    }
+
+    fn view_context(&self, options: &ReadOptions) -> RequestContext {
+        RequestContext {
+            datacenter: self.view_datacenter.clone(),
+            consistency: options.consistency,
+            index: Some(options.index),
+            deadline: Some(options.timeout),
+            ..RequestContext::default()
+        }
+    }
+
+    async fn send_view_read(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+        options: &ReadOptions,
+    ) -> Result<Vec<u8>, MethodError> {
+        let (caller, wait) = if options.is_watch {
+            (&self.servers.view_watches, options.wait)
+        } else {
+            (&self.servers.calls, Duration::ZERO)
+        };
+        self.send_hedged(caller, context, wait, method, request)
+            .await
+    }
+
+    async fn send_heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        limit: Duration,
+    ) -> Option<ViewUpdate> {
+        let servers = &self.servers;
+        let server = servers.rotation.first()?;
+        if clock::now() < *servers.heartbeats_from.load_full()? {
+            return None;
+        }
+        let request = encode(&HeartbeatRequest {
+            index: index.0,
+            wait: u64::try_from(wait.as_nanos()).ok()?,
+        });
+        let deadline = clock::now() + wait + wait / 16 + limit;
+        let response = servers
+            .view_watches
+            .call(HEARTBEAT, &request, deadline)
+            .await;
+        if let Err(CallerError::Call(CallError::Remote(_))) = &response {
+            let later = clock::now() + HEARTBEAT_RETRY;
+            servers.heartbeats_from.store(Some(later.into()));
+        }
+        let bytes = response.ok()?;
+        let update = empty_update(decode(&bytes).ok()?);
+        if update.last_contact > MAX_LAST_CONTACT {
+            // That is longer than an election takes, so the other servers may have a leader.
+            servers.rotation.mark_failed(server);
+        }
+        Some(update)
+    }
+}
+
+/// Creates an update with a response's metadata and no content.
+fn empty_update(meta: QueryMeta<'_>) -> ViewUpdate {
+    let meta = ReadMeta::from(meta);
+    ViewUpdate {
+        index: meta.index,
+        last_contact: meta.last_contact,
+        has_leader: meta.known_leader && meta.last_contact <= MAX_LAST_CONTACT,
+        content: None,
+    }
+}
+
+/// Encodes a request for the rows whose `field` equals `ip`, or its IPv4-mapped IPv6 form.
+fn address_request(ip: IpAddr, field: &str) -> Vec<u8> {
+    let mut request = DatacenterRequest::default();
+    request.options.filter = match ip {
+        IpAddr::V4(v4) => format!("{field} == `{v4}` or {field} == `::ffff:{v4}`").into(),
+        IpAddr::V6(v6) => format!("{field} == `{v6}`").into(),
+    };
+    encode(&request)
+}

@@ -1,0 +1,69 @@
+//! The requests that execute a prepared query, and its result.
+
+use herald_types::Datacenter;
+
+use super::definition::{PreparedQuery, QueryDns};
+use crate::wire::{CheckServiceNode, QueryOptions, QuerySource, Text, record};
+
+record! {
+    /// A request to execute or explain a query.
+    ExecuteRequest<'a> {
+        "QueryIDOrName" name: Text<'a>,
+        "Limit" limit: i64,
+        "Connect" connect: bool,
+        // The client's address, and the node to sort by distance from.
+        "Source" source: QuerySource<'a>,
+        // The agent that received the client's request.
+        "Agent" agent: QuerySource<'a>,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+record! {
+    /// The instances that a query selected, in order.
+    QueryResult<'a> {
+        "Service" service: Text<'a>,
+        // Never nil, or Consul agents would return `null`.
+        "Nodes" nodes: Vec<CheckServiceNode<'a>>,
+        "DNS" dns: QueryDns<'a>,
+        "Datacenter" datacenter: Text<'a>,
+        "PeerName" peer: Text<'a> [later],
+        "Failovers" failovers: u64,
+    }
+}
+
+record! {
+    /// A request to execute the query of another datacenter that has no eligible instance.
+    ExecuteRemoteRequest<'a> {
+        "Query" query: PreparedQuery<'a>,
+        "Limit" limit: i64,
+        "Connect" connect: bool,
+        // Only herald servers sort by it.
+        "Source" source: QuerySource<'a> [later],
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+impl<'a> ExecuteRemoteRequest<'a> {
+    pub(super) fn new(query: PreparedQuery<'a>, request: &ExecuteRequest<'a>) -> Self {
+        Self {
+            query,
+            limit: request.limit,
+            connect: request.connect,
+            source: request.source.clone(),
+            options: QueryOptions::default(),
+        }
+    }
+}
+
+impl<'a> QueryResult<'a> {
+    /// Creates a result without instances.
+    pub(super) fn empty(query: &PreparedQuery<'a>, datacenter: &'a Datacenter) -> Self {
+        Self {
+            service: query.service.service.clone(),
+            dns: query.dns.clone(),
+            datacenter: datacenter.as_str().into(),
+            ..Self::default()
+        }
+    }
+}

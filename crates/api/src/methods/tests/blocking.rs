@@ -1,0 +1,135 @@
+//! Tests of blocking queries over the agent RPC.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use crate::methods::fixture::{Fixture, from_msgpack, to_msgpack};
+use crate::wire::{
+    CheckServiceNodesReply, NodeService, NodesReply, QueryOptions, RegisterRequest, ServiceRequest,
+};
+
+fn register(service: &str, port: i64) -> RegisterRequest<'_> {
+    RegisterRequest {
+        datacenter: "dc1".into(),
+        node: "n1".into(),
+        address: "10.0.0.1".into(),
+        service: Some(NodeService {
+            service: service.into(),
+            port,
+            ..NodeService::default()
+        }),
+        ..RegisterRequest::default()
+    }
+}
+
+fn encoded_request(service: &str, index: u64) -> Vec<u8> {
+    to_msgpack(&request(service, index))
+}
+
+fn request(service: &str, index: u64) -> ServiceRequest<'_> {
+    ServiceRequest {
+        datacenter: "dc1".into(),
+        service_name: service.into(),
+        options: QueryOptions {
+            min_query_index: index,
+            max_query_time: 160_000_000_000,
+            ..QueryOptions::default()
+        },
+        ..ServiceRequest::default()
+    }
+}
+
+/// Returns the index of the response to `request`.
+async fn index(fixture: &Fixture, request: &[u8]) -> u64 {
+    let response = fixture.call("Health.ServiceNodes", request).await.unwrap();
+    from_msgpack::<CheckServiceNodesReply<'_>>(&response)
+        .meta
+        .index
+}
+
+#[tokio::test]
+async fn blocking_query_wakes_only_for_its_service() {
+    let fixture = Fixture::new().await;
+    fixture
+        .call_ok("Catalog.Register", &register("web", 1))
+        .await;
+    let seen = index(&fixture, &encoded_request("web", 0)).await;
+    let request = encoded_request("web", seen);
+    let mut waiting = pin!(index(&fixture, &request));
+    let still = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
+    assert!(still.await.is_err());
+    fixture
+        .call_ok("Catalog.Register", &register("db", 1))
+        .await;
+    // An identical registration changes nothing.
+    fixture
+        .call_ok("Catalog.Register", &register("web", 1))
+        .await;
+    let still = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
+    assert!(still.await.is_err());
+    fixture
+        .call_ok("Catalog.Register", &register("web", 2))
+        .await;
+    assert!(waiting.await > seen);
+}
+
+#[tokio::test]
+async fn invalid_service_name_returns_no_rows() {
+    let fixture = Fixture::new().await;
+    let request = encoded_request(&"x".repeat(600), 0);
+    let response = fixture.call("Health.ServiceNodes", &request).await.unwrap();
+    let response = from_msgpack::<CheckServiceNodesReply<'_>>(&response);
+    assert_eq!((response.nodes, response.meta.index), (None, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn timed_out_query_returns_the_same_index() {
+    let fixture = Fixture::new().await;
+    let mut request = request("nothing", 1);
+    // A stale read does not wait for another thread, during which the paused clock would jump
+    // ahead.
+    request.options.allow_stale = true;
+    let start = herald_base::clock::now();
+    assert_eq!(index(&fixture, &to_msgpack(&request)).await, 1);
+    let elapsed = herald_base::clock::now() - start;
+    assert!((160..=170).contains(&elapsed.as_secs()), "{elapsed:?}");
+}
+
+#[tokio::test]
+async fn request_must_name_a_known_datacenter() {
+    let fixture = Fixture::new().await;
+    for (request, error) in [
+        (
+            to_msgpack(&ServiceRequest {
+                service_name: "web".into(),
+                ..ServiceRequest::default()
+            }),
+            "No path to datacenter",
+        ),
+        (
+            to_msgpack(&ServiceRequest {
+                datacenter: "dc1".into(),
+                ..ServiceRequest::default()
+            }),
+            "Must provide service name",
+        ),
+        (
+            to_msgpack(&ServiceRequest {
+                datacenter: "dc2".into(),
+                ..ServiceRequest::default()
+            }),
+            "No path to datacenter",
+        ),
+    ] {
+        let fault = fixture
+            .call("Health.ServiceNodes", &request)
+            .await
+            .unwrap_err();
+        assert_eq!(fault.to_string(), error);
+    }
+    let nodes = fixture
+        .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")
+        .await
+        .unwrap();
+    assert_eq!(from_msgpack::<NodesReply<'_>>(&nodes).nodes, None);
+}

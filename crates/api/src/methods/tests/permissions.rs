@@ -1,0 +1,169 @@
+//! Checks that every method consults the authorizer, and returns or changes only what it allows.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use herald_base::msgpack::Writer;
+use herald_rpc::{CallResult, ServiceError};
+use herald_store::Operation;
+use herald_store::coordinate::NodeCoordinate;
+use herald_types::Coordinate;
+
+use crate::methods::METHODS;
+use crate::methods::fixture::Fixture;
+use crate::{Authorizer, Permission, TokenPermissions, wire};
+
+/// Treats a token as a name, and allows everything except that name. Rejects anonymous callers.
+#[derive(Debug)]
+struct AllBut(String);
+
+impl Authorizer for AllBut {
+    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
+        Some(Arc::new(Self(token?.to_owned())))
+    }
+}
+
+impl TokenPermissions for AllBut {
+    fn allows(&self, permission: Permission<'_>) -> bool {
+        permission.name != self.0
+    }
+}
+
+/// Calls `method` with a request that is valid for every method, about the service `vault` on the
+/// node `safe`.
+async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) -> CallResult {
+    let mut request = json!({
+        "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",
+        "ServiceName": "vault", "Service": {"ID": "v", "Service": "vault", "Meta": {"dns-failover": "dc2"}},
+        "Name": "safe",
+        "Check": {"CheckID": "c", "ServiceID": "v"}, "Coord": {"Vec": vec![0; 8]}, "Operation": "list",
+        "ID": "00000000-0000-4000-8000-000000000001", "Key": "safe", "DirEnt": {"Key": "safe"},
+    });
+    match method {
+        "KVS.Apply" => request["Op"] = "set".into(),
+        "Session.Apply" => {
+            (request["Op"], request["Session"]) = ("create".into(), json!({"Node": "safe"}));
+        }
+        "PreparedQuery.Apply" => {
+            request["Op"] = "create".into();
+            request["Query"] = json!({"Name": "safe", "Service": {"Service": "web"}});
+        }
+        "PreparedQuery.ExecuteRemote" => request["Query"] = json!({"Service": {"Service": "web"}}),
+        "Txn.Apply" | "Txn.Read" => {
+            request["Ops"] = json!([{"KV": {"Verb": "get", "DirEnt": {"Key": "safe"}}}]);
+        }
+        _ => {}
+    }
+    for (key, value) in overrides.as_object().into_iter().flatten() {
+        request[key] = value.clone();
+    }
+    let mut body = Vec::new();
+    wire::json::write(&request, &mut Writer::old(&mut body));
+    fixture.call(method, &body).await
+}
+
+async fn fixture_with_acl() -> Fixture {
+    let mut fixture = Fixture::new().await;
+    let server = fixture.methods.api.server().unwrap();
+    server.raft.set_timestamp_rule(|_| true);
+    for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
+        call(&fixture, method, "", Value::Null).await.unwrap();
+    }
+    let location = NodeCoordinate {
+        node: "safe".parse().unwrap(),
+        coordinate: Coordinate::ORIGIN,
+    };
+    fixture.write(Operation::Coordinate(vec![location])).await;
+    fixture.methods.api = fixture
+        .methods
+        .api
+        .with_authorizer(Arc::new(AllBut(String::new())));
+    fixture
+}
+
+#[tokio::test]
+async fn every_method_rejects_an_unknown_token() {
+    let fixture = fixture_with_acl().await;
+    let applied = fixture.methods.api.reader().applied();
+    for (method, _) in METHODS {
+        let response = call(&fixture, method, "", Value::Null).await;
+        assert_eq!(
+            response,
+            Err(ServiceError::Method("ACL not found".into())),
+            "{method}"
+        );
+    }
+    assert_eq!(fixture.methods.api.reader().applied(), applied);
+}
+
+#[tokio::test]
+async fn no_read_reveals_a_forbidden_name() {
+    let fixture = fixture_with_acl().await;
+    for (name, expected) in [("safe", 23), ("vault", 15)] {
+        let mut showing = 0;
+        for (method, _) in METHODS
+            .iter()
+            .filter(|(method, _)| *method != "Catalog.Deregister")
+        {
+            let shows = async |token| {
+                let response = call(&fixture, method, token, Value::Null).await;
+                String::from_utf8_lossy(&response.unwrap_or_default()).contains(name)
+            };
+            showing += usize::from(shows("other").await);
+            assert!(!shows(name).await, "{method} shows {name}");
+        }
+        assert!(showing >= expected, "{showing} reads show {name} at all");
+    }
+}
+
+#[tokio::test]
+async fn no_write_changes_a_forbidden_entry() {
+    let fixture = fixture_with_acl().await;
+    let applied = fixture.methods.api.reader().applied();
+    for (method, token, overrides) in [
+        ("Catalog.Register", "safe", Value::Null),
+        ("Catalog.Register", "vault", Value::Null),
+        (
+            "Catalog.Register",
+            "vault",
+            json!({"Service": {"ID": "v", "Service": "web"}}),
+        ),
+        (
+            "Catalog.Register",
+            "vault",
+            json!({"Service": null, "Check": {"CheckID": "c"}}),
+        ),
+        (
+            "Catalog.Register",
+            "vault",
+            json!({"Node": "renamed", "Service": {"ID": "v", "Service": "web"}}),
+        ),
+        ("Catalog.Deregister", "safe", Value::Null),
+        ("Catalog.Deregister", "vault", json!({"ServiceID": "v"})),
+        ("Catalog.Deregister", "vault", json!({"CheckID": "c"})),
+        ("Coordinate.Update", "safe", Value::Null),
+        ("Internal.EventFire", "safe", Value::Null),
+        ("KVS.Apply", "safe", Value::Null),
+        ("Session.Apply", "safe", Value::Null),
+        (
+            "Txn.Apply",
+            "vault",
+            json!({"Ops": [{"Service": {"Verb": "delete", "Node": "safe", "Service": {"ID": "v"}}}]}),
+        ),
+    ] {
+        let response = call(&fixture, method, token, overrides.clone()).await;
+        assert_eq!(
+            response,
+            Err(ServiceError::Method("Permission denied".into())),
+            "{method} {overrides}"
+        );
+    }
+    assert_eq!(fixture.methods.api.reader().applied(), applied);
+    let own = json!({"SkipNodeUpdate": true});
+    assert!(
+        call(&fixture, "Catalog.Register", "safe", own)
+            .await
+            .is_ok()
+    );
+}

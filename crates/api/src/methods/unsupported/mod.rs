@@ -1,0 +1,120 @@
+//! Errors for methods that herald does not implement, worded as Consul agents expect.
+//!
+//! | method | answer |
+//! |---|---|
+//! | a name without a dot | `rpc: service/method request ill-formed: X` |
+//! | another method of a group that herald has | `rpc: can't find method X.Y` |
+//! | `ACL.GetPolicy` | `ACL not found` |
+//! | the other methods of `ACL` | `ACL support disabled` |
+//! | `ConnectCA.Roots`, `Sign`, `ConfigurationGet`, `ConfigurationSet`, `SignIntermediate` | `Connect must be enabled in order to use this endpoint` |
+//! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
+//! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
+//!
+//! A disabled feature returns the same error as in Consul and leaves the stream open; agents then
+//! work without it. An unknown method closes its stream, as agents expect.
+//!
+//! These responses never block. `secondary` intercepts some of the methods first.
+
+use herald_base::msgpack::Reader;
+use herald_rpc::{CallResult, ServiceError};
+
+use crate::MethodError;
+use crate::rpc::{MethodEntry, RpcService};
+use crate::wire::{Decode, SnapshotReply, SnapshotRequest, Text, encode};
+
+/// Maximum number of characters of a method name quoted in an error.
+const MAX_NAME_CHARS: usize = 128;
+
+/// Groups that have no method in the table but respond as disabled features.
+const DISABLED_GROUPS: [&str; 1] = ["ConnectCA"];
+
+/// Returns the error for a method that is not in the table.
+pub(super) fn reject(method: &str, list: &[MethodEntry]) -> CallResult {
+    Err(fault(method, list))
+}
+
+fn fault(method: &str, list: &[MethodEntry]) -> ServiceError {
+    let Some((group, name)) = method.rsplit_once('.') else {
+        let text = format!(
+            "rpc: service/method request ill-formed: {}",
+            sanitize(method)
+        );
+        return ServiceError::BadRequest(text);
+    };
+    let disabled = match (group, name) {
+        ("ACL", "GetPolicy") => "ACL not found",
+        ("ACL", _) => "ACL support disabled",
+        (
+            "ConnectCA",
+            "Roots" | "Sign" | "ConfigurationGet" | "ConfigurationSet" | "SignIntermediate",
+        ) => "Connect must be enabled in order to use this endpoint",
+        (group, _) => {
+            let mut groups = list.iter().filter_map(|(name, _)| name.split('.').next());
+            let known = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
+            let missing = if known { "method" } else { "service" };
+            let text = format!("rpc: can't find {missing} {}", sanitize(method));
+            return ServiceError::BadRequest(text);
+        }
+    };
+    ServiceError::Method(disabled.to_owned())
+}
+
+/// Prepares a name for an error message: truncates it and escapes control characters.
+fn sanitize(name: &str) -> String {
+    let mut escaped = String::new();
+    for character in name.chars().take(MAX_NAME_CHARS) {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// The snapshot operation that saves an archive.
+const SAVE: i64 = 0;
+/// The snapshot operation that restores the archive following the request.
+const RESTORE: i64 = 1;
+
+/// Returns the error response to a snapshot request; snapshots are not implemented yet.
+pub(super) fn snapshot(methods: &RpcService, request: &[u8]) -> Vec<u8> {
+    let error = match SnapshotRequest::read(&mut Reader::new(request)) {
+        Ok(request) => snapshot_error(methods, &request),
+        Err(error) => error.to_string(),
+    };
+    encode(&SnapshotReply {
+        error: Text::from(error),
+        ..SnapshotReply::default()
+    })
+}
+
+fn snapshot_error(methods: &RpcService, request: &SnapshotRequest<'_>) -> String {
+    if request.datacenter != methods.api.datacenter().as_str() {
+        return MethodError::NoPathToDatacenter.to_string();
+    }
+    match request.operation {
+        SAVE | RESTORE => "snapshots are not available on this server".to_owned(),
+        other => format!("unrecognized snapshot op {}", quote_rune(other)),
+    }
+}
+
+/// Formats a number as Consul does: as the quoted character with that code point.
+fn quote_rune(number: i64) -> String {
+    let character = u32::try_from(number).ok().and_then(char::from_u32);
+    let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
+    let inner = match character {
+        '\u{7}' => "\\a".to_owned(),
+        '\u{8}' => "\\b".to_owned(),
+        '\u{b}' => "\\v".to_owned(),
+        '\u{c}' => "\\f".to_owned(),
+        '\n' | '\r' | '\t' | '\\' | '\'' => character.escape_default().to_string(),
+        '\0'..='\u{1f}' | '\u{7f}' => format!("\\x{number:02x}"),
+        '\u{80}'..='\u{9f}' => format!("\\u{number:04x}"),
+        _ => character.to_string(),
+    };
+    format!("'{inner}'")
+}
+
+#[cfg(test)]
+mod tests;

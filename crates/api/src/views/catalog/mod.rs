@@ -1,0 +1,353 @@
+//! A client agent's partial catalog, assembled from updates about single services and nodes.
+//!
+//! An update is a server's response about one name. Each is applied as one command, so that no
+//! reader sees half of it.
+//!
+//! Views that share a node may differ in age. For data that both cover (the node, its checks, an
+//! instance or check that moved between services), the update with the higher index wins: an update
+//! is as new as its index, and nothing in it changed later than that.
+//!
+//! **Invariant**: a service is cached whole or not at all, and a node only while a view needs it.
+//!
+//! **Invariant**: nodes are stored without their IDs. DNS does not need them, and two views that
+//! see a renamed node under different names must not conflict.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use herald_store::catalog::{
+    Catalog, Deregistration, Instance, NodeEntry, Operation, Registration,
+};
+use herald_store::{Command, CorruptState, Outcome, StoreError, Writer};
+use herald_types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName};
+
+/// Failure to apply an update. No state changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum UpdateError {
+    /// The catalog rejected part of the update.
+    #[error(transparent)]
+    Rejected(#[from] StoreError),
+    /// An invariant of the catalog is broken.
+    #[error(transparent)]
+    Corrupt(#[from] CorruptState),
+}
+
+/// The partial catalog, with the index at which each part of it was fetched.
+#[derive(Debug)]
+pub(super) struct ViewCatalog {
+    pub(super) writer: Writer,
+    /// The cached services, each with the index of its latest update.
+    services: BTreeMap<ServiceName, Index>,
+    nodes: BTreeMap<NodeName, NodeIndexes>,
+}
+
+/// The indexes at which a node and its checks were last updated.
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeIndexes {
+    node: Index,
+    checks: Index,
+    /// Whether the node has its own view, in addition to the services on it.
+    has_view: bool,
+}
+
+/// Computes the operations that apply one service update.
+struct ServiceDiff<'a> {
+    views: &'a ViewCatalog,
+    before: &'a Catalog,
+    name: &'a ServiceName,
+    index: Index,
+    operations: Vec<Operation>,
+    node_indexes: BTreeMap<NodeName, NodeIndexes>,
+}
+
+impl ViewCatalog {
+    /// Creates an empty catalog.
+    pub(super) fn new(writer: Writer) -> Self {
+        Self {
+            writer,
+            services: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+        }
+    }
+
+    /// Stores a service as a server reported it, replacing any cached version.
+    ///
+    /// # Errors
+    /// [`UpdateError`].
+    pub(super) fn put_service(
+        &mut self,
+        name: &ServiceName,
+        update: &Catalog,
+        index: Index,
+    ) -> Result<(), UpdateError> {
+        let before = self.writer.catalog();
+        let mut diff = ServiceDiff {
+            views: self,
+            before: &before,
+            name,
+            index,
+            operations: Vec::new(),
+            node_indexes: BTreeMap::new(),
+        };
+        diff.replace(update);
+        let (operations, indexes) = (diff.operations, diff.node_indexes);
+        self.apply(operations)?;
+        self.nodes.extend(indexes);
+        self.services.insert(name.clone(), index);
+        self.forget_nodes(&before, name);
+        Ok(())
+    }
+
+    /// Removes a service.
+    ///
+    /// # Errors
+    /// [`UpdateError`].
+    pub(super) fn drop_service(&mut self, name: &ServiceName) -> Result<(), UpdateError> {
+        self.put_service(name, &Catalog::default(), Index(u64::MAX))?;
+        self.services.remove(name);
+        Ok(())
+    }
+
+    /// Stores a node as a server reported it.
+    ///
+    /// # Errors
+    /// [`UpdateError`].
+    pub(super) fn put_node(&mut self, node: &Node, index: Index) -> Result<(), UpdateError> {
+        let mut indexes = self.indexes_of(&node.name);
+        if indexes.node <= index {
+            let registration = register_node(node, Vec::new());
+            self.apply(vec![registration.into()])?;
+            indexes.node = index;
+        }
+        indexes.has_view = true;
+        self.nodes.insert(node.name.clone(), indexes);
+        Ok(())
+    }
+
+    /// Removes a node, unless a cached service needs it.
+    ///
+    /// # Errors
+    /// [`UpdateError`].
+    pub(super) fn drop_node(&mut self, name: &NodeName) -> Result<(), UpdateError> {
+        let Some(indexes) = self.nodes.get_mut(name) else {
+            return Ok(());
+        };
+        indexes.has_view = false;
+        let state = self.writer.catalog();
+        let is_host = state
+            .node(name)
+            .is_some_and(|it| it.instances().count() > 0);
+        if !is_host {
+            self.nodes.remove(name);
+            let node = Deregistration::Node(name.clone());
+            self.apply(vec![Operation::Deregister(node)])?;
+        }
+        Ok(())
+    }
+
+    /// Forgets all indexes, so that the next updates are accepted however old they look. Used after
+    /// the servers' indexes were reset.
+    pub(super) fn reset_indexes(&mut self) {
+        self.services
+            .values_mut()
+            .for_each(|index| *index = Index::ZERO);
+        for indexes in self.nodes.values_mut() {
+            (indexes.node, indexes.checks) = (Index::ZERO, Index::ZERO);
+        }
+    }
+
+    fn apply(&mut self, operations: Vec<Operation>) -> Result<(), UpdateError> {
+        if operations.is_empty() {
+            return Ok(());
+        }
+        let index = Index(self.writer.applied().0 + 1);
+        let command = Command::new(0, operations);
+        let outcomes = self.writer.apply(vec![(index, command)])?;
+        match outcomes.into_iter().next() {
+            Some(Outcome::Refused(error)) => Err(error.into()),
+            Some(Outcome::Applied { .. }) | None => Ok(()),
+        }
+    }
+
+    /// Forgets the indexes of a service's former nodes that are no longer in the catalog.
+    fn forget_nodes(&mut self, before: &Catalog, name: &ServiceName) {
+        let state = self.writer.catalog();
+        for instance in instances_of(before, name) {
+            if state.node(&instance.node).is_none() {
+                self.nodes.remove(&instance.node);
+            }
+        }
+    }
+
+    fn indexes_of(&self, node: &NodeName) -> NodeIndexes {
+        self.nodes.get(node).copied().unwrap_or_default()
+    }
+
+    /// Returns the index of the update that this service's instances and checks came from.
+    fn index_of(&self, name: &ServiceName) -> Index {
+        self.services.get(name).copied().unwrap_or_default()
+    }
+}
+
+impl ServiceDiff<'_> {
+    /// Adds the operations that turn the cached service into the updated one.
+    fn replace(&mut self, update: &Catalog) {
+        let mut rows: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
+        for instance in instances_of(update, self.name) {
+            rows.entry(&instance.node).or_default().push(instance);
+        }
+        for (name, instances) in &rows {
+            // An instance of a fragment always has its node.
+            let Some(entry) = update.node(name) else {
+                continue;
+            };
+            self.put_node(entry);
+            for instance in instances {
+                self.put_instance(entry, instance);
+            }
+        }
+        self.remove_missing(update, &rows);
+    }
+
+    /// Updates the node and its own checks, unless newer versions are cached.
+    fn put_node(&mut self, entry: &NodeEntry) {
+        let name = &entry.node.name;
+        let current = self.before.node(name);
+        let mut indexes = self.views.indexes_of(name);
+        if indexes.checks <= self.index {
+            indexes.checks = self.index;
+            let checks = entry.node_checks();
+            let checks = checks.filter(|it| !self.has_newer_owner(current, &it.check.id, None));
+            let checks: Vec<_> = checks.map(|it| it.check.clone()).collect();
+            for known in current.into_iter().flat_map(|it| it.node_checks()) {
+                if entry.check(&known.check.id).is_none() {
+                    let id = known.check.id.clone();
+                    self.remove(Deregistration::Check(name.clone(), id));
+                }
+            }
+            let mut registration = register_node(&entry.node, checks);
+            registration.skip_node_update = indexes.node > self.index;
+            self.register(registration);
+            if current.is_some_and(|it| it.unreachable) != entry.unreachable {
+                let mark = Operation::SetUnreachable(name.clone(), entry.unreachable);
+                self.operations.push(mark);
+            }
+        } else if indexes.node <= self.index {
+            self.register(register_node(&entry.node, Vec::new()));
+        }
+        indexes.node = indexes.node.max(self.index);
+        self.node_indexes.insert(name.clone(), indexes);
+    }
+
+    fn put_instance(&mut self, entry: &NodeEntry, instance: &Instance) {
+        let current = self.before.node(&instance.node);
+        let known = current.and_then(|it| it.instance(&instance.service.id));
+        if let Some(known) = known {
+            let other = &known.service.name;
+            // A newer update has already assigned this instance ID to another service.
+            if other != self.name && self.views.index_of(other) > self.index {
+                return;
+            }
+            if other == self.name && known.is_same(instance) {
+                return;
+            }
+            for check in &known.checks {
+                if entry.check(&check.check.id).is_none() {
+                    let id = check.check.id.clone();
+                    self.remove(Deregistration::Check(instance.node.clone(), id));
+                }
+            }
+        }
+        let id = Some(&instance.service.id);
+        let checks = instance.checks.iter();
+        let checks = checks.filter(|it| !self.has_newer_owner(current, &it.check.id, id));
+        let checks = checks.map(|it| it.check.clone()).collect();
+        self.register(Registration {
+            skip_node_update: true,
+            service: Some((*instance.service).clone()),
+            ..register_node(&entry.node, checks)
+        });
+    }
+
+    /// Returns whether a newer update has assigned this check to something other than `owner`.
+    fn has_newer_owner(
+        &self,
+        current: Option<&Arc<NodeEntry>>,
+        id: &CheckId,
+        owner: Option<&ServiceId>,
+    ) -> bool {
+        let Some(entry) = current else { return false };
+        let Some(known) = entry.check(id) else {
+            return false;
+        };
+        if known.check.service_id.as_ref() == owner {
+            return false;
+        }
+        let holder = match entry.owner_of(known) {
+            Some(instance) => self.views.index_of(&instance.service.name),
+            None => self.views.indexes_of(&entry.node.name).checks,
+        };
+        holder > self.index
+    }
+
+    /// Removes the instances missing from the update, and the nodes that no view needs afterwards.
+    fn remove_missing(&mut self, update: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
+        let mut removed: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
+        for instance in instances_of(self.before, self.name) {
+            let host = update.node(&instance.node);
+            let stays = host.and_then(|it| it.instance(&instance.service.id));
+            if stays.is_none_or(|it| it.service.name != *self.name) {
+                let ids = removed.entry(&instance.node).or_default();
+                ids.insert(&instance.service.id);
+            }
+        }
+        for (node, ids) in removed {
+            let entry = self.before.node(node);
+            let has_view = self
+                .views
+                .nodes
+                .get(node)
+                .is_some_and(|indexes| indexes.has_view);
+            let others = entry.is_some_and(|it| it.instances().count() > ids.len());
+            if !has_view && !others && !rows.contains_key(node) {
+                self.remove(Deregistration::Node(node.clone()));
+                continue;
+            }
+            for id in ids {
+                self.remove(Deregistration::Service(node.clone(), id.clone()));
+            }
+        }
+    }
+
+    fn register(&mut self, registration: Registration) {
+        self.operations.push(registration.into());
+    }
+
+    fn remove(&mut self, target: Deregistration) {
+        self.operations.push(Operation::Deregister(target));
+    }
+}
+
+fn instances_of<'a>(
+    catalog: &'a Catalog,
+    name: &ServiceName,
+) -> impl Iterator<Item = &'a Arc<Instance>> + use<'a> {
+    let service = catalog.service(name).into_iter();
+    service.flat_map(|it| it.instances())
+}
+
+/// Builds a registration of a node without its ID, with the given checks.
+fn register_node(node: &Node, checks: Vec<Check>) -> Registration {
+    Registration {
+        node: Node {
+            id: None,
+            ..node.clone()
+        },
+        skip_node_update: false,
+        service: None,
+        checks,
+    }
+}
+
+#[cfg(test)]
+mod tests;

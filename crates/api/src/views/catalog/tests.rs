@@ -1,0 +1,389 @@
+//! Checks the merged views of single services against a complete catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use herald_store::catalog::WatchKey;
+use herald_store::catalog::fragment::{CheckOwner, Fragment, RowIndexes};
+use herald_store::{Reader, open_client, open_server};
+use herald_types::{Address, CheckType, Meta, Service, Status, Weights};
+
+use super::*;
+
+const NODES: u8 = 3;
+const SERVICES: u8 = 3;
+const IDS: u8 = 2;
+
+/// An event on the servers or in a view.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// A node gets another address.
+    Move(u8, u8),
+    /// Registers an instance: node, instance ID, service and port.
+    Instance(u8, u8, u8, u16),
+    /// Sets the status of a node or instance check.
+    Check(u8, u8, Option<u8>, Status),
+    RemoveInstance(u8, u8),
+    RemoveCheck(u8, u8),
+    RemoveNode(u8),
+    /// Reads a service from a server; the response is then in flight.
+    Fetch(u8),
+    /// Delivers the response.
+    Deliver(u8),
+    Drop(u8),
+    FetchNode(u8),
+    DropNode(u8),
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let status = prop_oneof![
+        Just(Status::Passing),
+        Just(Status::Warning),
+        Just(Status::Critical)
+    ];
+    let step = prop_oneof![
+        2 => (0..NODES, 1..4_u8).prop_map(|(node, address)| Step::Move(node, address)),
+        6 => (0..NODES, 0..IDS, 0..SERVICES, 80..82_u16)
+            .prop_map(|(node, id, service, port)| Step::Instance(node, id, service, port)),
+        6 => (0..NODES, 0..3_u8, prop::option::of(0..IDS), status)
+            .prop_map(|(node, check, owner, status)| Step::Check(node, check, owner, status)),
+        2 => (0..NODES, 0..IDS).prop_map(|(node, id)| Step::RemoveInstance(node, id)),
+        2 => (0..NODES, 0..3_u8).prop_map(|(node, check)| Step::RemoveCheck(node, check)),
+        1 => (0..NODES).prop_map(Step::RemoveNode),
+        8 => (0..SERVICES).prop_map(Step::Fetch),
+        8 => (0..SERVICES).prop_map(Step::Deliver),
+        1 => (0..SERVICES).prop_map(Step::Drop),
+        1 => (0..NODES).prop_map(Step::FetchNode),
+        1 => (0..NODES).prop_map(Step::DropNode),
+    ];
+    vec(step, 1..120)
+}
+
+fn node_name(node: u8) -> NodeName {
+    format!("node{node}").parse().unwrap()
+}
+
+fn service_name(service: u8) -> ServiceName {
+    format!("service{service}").parse().unwrap()
+}
+
+fn id(id: u8) -> ServiceId {
+    format!("id{id}").parse().unwrap()
+}
+
+fn check_id(check: u8) -> CheckId {
+    format!("check{check}").parse().unwrap()
+}
+
+fn node(node: u8, address: u8) -> Node {
+    Node {
+        id: None,
+        name: node_name(node),
+        address: Address::from_text(&format!("10.0.{node}.{address}")),
+        tagged_addresses: BTreeMap::new(),
+        meta: Meta::default(),
+    }
+}
+
+fn service(name: u8, of: u8, port: u16) -> Service {
+    Service {
+        id: id(of),
+        name: service_name(name),
+        tags: [format!("t{port}").into()].into(),
+        address: Address::None,
+        port,
+        meta: Meta::default(),
+        weights: Weights::default(),
+        enable_tag_override: false,
+        tagged_addresses: None,
+        passthrough: None,
+    }
+}
+
+fn check(of: u8, owner: Option<u8>, status: Status) -> Check {
+    Check {
+        id: check_id(of),
+        name: "check".into(),
+        status,
+        notes: "".into(),
+        output: "".into(),
+        service_id: owner.map(id),
+        check_type: CheckType::default(),
+        definition: None,
+        passthrough: None,
+    }
+}
+
+/// Returns what a server would respond for a service.
+fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
+    let mut fragment = Fragment::default();
+    let entry = state.service(name).into_iter();
+    for instance in entry.flat_map(|it| it.instances()) {
+        let host = state.node(&instance.node).unwrap();
+        let stamps = RowIndexes::default();
+        fragment.put_node((*host.node).clone(), stamps).unwrap();
+        let service = (*instance.service).clone();
+        fragment
+            .put_instance(&instance.node, service, stamps)
+            .unwrap();
+        for check in host.node_checks().chain(&instance.checks) {
+            let owner = check.check.service_id.as_ref().map(|_| CheckOwner {
+                name: name.clone(),
+                tags: Vec::new(),
+            });
+            let check = check.check.clone();
+            fragment
+                .put_check(&instance.node, check, owner, stamps)
+                .unwrap();
+        }
+    }
+    fragment.finish(Index(1))
+}
+
+/// The servers, and a client agent with some views.
+struct World {
+    servers: Writer,
+    servers_reader: Reader,
+    catalog: ViewCatalog,
+    reader: Reader,
+    views: BTreeSet<ServiceName>,
+    nodes: BTreeSet<NodeName>,
+    in_flight: BTreeMap<ServiceName, (Catalog, Index)>,
+}
+
+impl World {
+    fn new() -> Self {
+        let (servers, servers_reader) = open_server();
+        let (writer, reader) = open_client();
+        Self {
+            servers,
+            servers_reader,
+            catalog: ViewCatalog::new(writer),
+            reader,
+            views: BTreeSet::new(),
+            nodes: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+        }
+    }
+
+    fn apply_on_servers(&mut self, operation: Operation) {
+        let index = Index(self.servers.applied().0 + 1);
+        let command = Command::new(0, vec![operation]);
+        // A check of a missing instance is rejected, which is fine here.
+        drop(self.servers.apply(vec![(index, command)]).unwrap());
+    }
+
+    fn register(
+        &mut self,
+        of: u8,
+        address: Option<u8>,
+        service: Option<Service>,
+        check: Option<Check>,
+    ) {
+        self.apply_on_servers(Operation::Register(Box::new(Registration {
+            node: node(of, address.unwrap_or(1)),
+            skip_node_update: address.is_none(),
+            service,
+            checks: check.into_iter().collect(),
+        })));
+    }
+
+    fn fetch(&mut self, name: &ServiceName) {
+        let state = self.servers.catalog();
+        let index = state.index_of(&WatchKey::ServiceHealth(name.clone()));
+        let update = service_update(&state, name);
+        self.in_flight.insert(name.clone(), (update, index));
+    }
+
+    fn deliver(&mut self, name: &ServiceName) {
+        let Some((update, index)) = self.in_flight.remove(name) else {
+            return;
+        };
+        if update.service(name).is_some() {
+            self.catalog.put_service(name, &update, index).unwrap();
+            self.views.insert(name.clone());
+        } else {
+            self.drop_service(name);
+        }
+    }
+
+    fn drop_service(&mut self, name: &ServiceName) {
+        self.catalog.drop_service(name).unwrap();
+        self.views.remove(name);
+        self.in_flight.remove(name);
+    }
+
+    fn fetch_node(&mut self, name: NodeName) {
+        let state = self.servers.catalog();
+        let Some(entry) = state.node(&name) else {
+            return self.drop_node(&name);
+        };
+        let index = state.index_of(&WatchKey::NodeServices(name.clone()));
+        self.catalog.put_node(&entry.node, index).unwrap();
+        self.nodes.insert(name);
+    }
+
+    fn drop_node(&mut self, name: &NodeName) {
+        self.catalog.drop_node(name).unwrap();
+        self.nodes.remove(name);
+    }
+
+    fn step(&mut self, step: Step) {
+        match step {
+            Step::Move(node, address) => self.register(node, Some(address), None, None),
+            Step::Instance(node, id, name, port) => {
+                self.register(node, None, Some(service(name, id, port)), None);
+            }
+            Step::Check(node, id, owner, status) => {
+                self.register(node, None, None, Some(check(id, owner, status)));
+            }
+            Step::RemoveInstance(node, of) => {
+                self.apply_on_servers(Operation::Deregister(Deregistration::Service(
+                    node_name(node),
+                    id(of),
+                )));
+            }
+            Step::RemoveCheck(node, of) => {
+                self.apply_on_servers(Operation::Deregister(Deregistration::Check(
+                    node_name(node),
+                    check_id(of),
+                )));
+            }
+            Step::RemoveNode(node) => {
+                self.apply_on_servers(Operation::Deregister(Deregistration::Node(node_name(node))));
+            }
+            Step::Fetch(name) => self.fetch(&service_name(name)),
+            Step::Deliver(name) => self.deliver(&service_name(name)),
+            Step::Drop(name) => self.drop_service(&service_name(name)),
+            Step::FetchNode(node) => self.fetch_node(node_name(node)),
+            Step::DropNode(node) => self.drop_node(&node_name(node)),
+        }
+        self.assert_bounded();
+    }
+
+    /// Asserts that only what the views need is cached.
+    fn assert_bounded(&self) {
+        let state = self.reader.catalog();
+        for entry in state.services() {
+            assert!(self.views.contains(&entry.name), "{:?}", entry.name);
+            assert!(!entry.is_empty());
+        }
+        for entry in state.nodes() {
+            let name = &entry.node.name;
+            let needed = self.nodes.contains(name) || entry.instances().count() > 0;
+            assert!(needed, "{name:?}");
+            assert!(self.catalog.nodes.contains_key(name), "{name:?}");
+        }
+        assert_eq!(self.catalog.nodes.len(), state.nodes().count());
+        assert!(self.catalog.services.keys().eq(&self.views));
+    }
+
+    /// Refreshes all views and asserts that DNS sees the same as on the servers.
+    fn assert_equal(&mut self) {
+        for name in self.views.clone() {
+            self.fetch(&name);
+            self.deliver(&name);
+        }
+        for name in self.nodes.clone() {
+            self.fetch_node(name);
+        }
+        for name in (0..SERVICES).map(service_name) {
+            let expected = dns_view(&self.servers_reader, &name);
+            let expected = expected.filter(|_| self.views.contains(&name));
+            assert_eq!(dns_view(&self.reader, &name), expected, "{name:?}");
+        }
+        for name in self.nodes.iter().map(NodeName::folded) {
+            let address = |reader: &Reader| {
+                let slot = reader.dns().node(&name);
+                slot.and_then(|slot| slot.load().as_ref().map(|view| view.v4))
+            };
+            assert_eq!(address(&self.reader), address(&self.servers_reader));
+        }
+    }
+}
+
+/// Returns what DNS sees of a service.
+fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
+    let slot = reader.dns().service(&name.folded())?;
+    let view = slot.load();
+    let view = view.as_ref()?;
+    let mut seen: Vec<_> = view
+        .all
+        .eligible(false)
+        .instances()
+        .iter()
+        .map(|it| {
+            let (node, id) = (it.node.name.as_str(), it.id.as_str());
+            format!(
+                "{node} {id} {:?} {:?} {} {}",
+                it.v4, it.tags, it.port, it.warning
+            )
+        })
+        .collect();
+    seen.sort();
+    seen.push(format!(
+        "{} critical of {}",
+        view.all.critical,
+        view.all.registered()
+    ));
+    Some(seen)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+    #[test]
+    fn merged_views_match_the_servers(steps in steps()) {
+        let mut world = World::new();
+        for step in steps {
+            world.step(step);
+        }
+        world.assert_equal();
+        for name in world.views.clone() {
+            world.drop_service(&name);
+        }
+        for name in world.nodes.clone() {
+            world.drop_node(&name);
+        }
+        let state = world.reader.catalog();
+        prop_assert_eq!((state.nodes().count(), state.services().count()), (0, 0));
+    }
+}
+
+#[test]
+fn slot_survives_service_changes() {
+    let mut world = World::new();
+    world.step(Step::Instance(0, 0, 0, 80));
+    let name = service_name(0);
+    world.fetch(&name);
+    world.deliver(&name);
+    let slot = world.reader.dns().service(&name.folded()).unwrap();
+    for step in [Step::Instance(1, 0, 0, 80), Step::RemoveInstance(0, 0)] {
+        world.step(step);
+        world.fetch(&name);
+        world.deliver(&name);
+        let view = slot.load();
+        assert!(
+            view.as_ref()
+                .is_some_and(|view| !view.all.eligible(false).instances().is_empty())
+        );
+    }
+}
+
+#[test]
+fn older_update_does_not_overwrite_a_node() {
+    let mut world = World::new();
+    world.step(Step::Instance(0, 0, 0, 80));
+    world.step(Step::Instance(0, 1, 1, 80));
+    let (first, second) = (service_name(0), service_name(1));
+    world.fetch(&first);
+    world.step(Step::Check(0, 0, None, Status::Critical));
+    world.fetch(&second);
+    world.deliver(&second);
+    world.deliver(&first);
+    for name in [first, second] {
+        let seen = dns_view(&world.reader, &name).unwrap();
+        assert_eq!(seen, ["1 critical of 1"], "{name:?}");
+    }
+}

@@ -1,0 +1,97 @@
+//! Limits the rate and the concurrency of initial fetches for uncached names.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A token bucket combined with a limit on fetches in flight.
+#[derive(Debug)]
+pub(super) struct FetchLimiter {
+    per_second: f64,
+    tokens: f64,
+    last_refill: Instant,
+    in_flight: usize,
+    max_in_flight: usize,
+}
+
+impl FetchLimiter {
+    /// Creates a limiter whose bucket is full at `now`.
+    pub(super) fn new(per_second: u32, max_in_flight: usize, now: Instant) -> Self {
+        let per_second = f64::from(per_second);
+        Self {
+            per_second,
+            tokens: per_second,
+            last_refill: now,
+            in_flight: 0,
+            max_in_flight,
+        }
+    }
+
+    /// Admits a fetch if there is capacity, and returns whether it did. Only a `first` fetch counts
+    /// against the rate.
+    pub(super) fn try_acquire(&mut self, now: Instant, first: bool) -> bool {
+        if self.in_flight >= self.max_in_flight {
+            return false;
+        }
+        if first {
+            let since = now.saturating_duration_since(self.last_refill);
+            let since = since.min(Duration::from_secs(1)).as_secs_f64();
+            self.tokens = (self.tokens + since * self.per_second).min(self.per_second);
+            self.last_refill = now;
+            if self.tokens < 1.0 {
+                return false;
+            }
+            self.tokens -= 1.0;
+        }
+        self.in_flight += 1;
+        true
+    }
+
+    /// Records that a fetch has finished.
+    pub(super) fn release(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use herald_base::clock;
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_is_limited() {
+        let mut limiter = FetchLimiter::new(500, 64, clock::now());
+        let mut admitted = 0;
+        let mut try_all = |limiter: &mut FetchLimiter, tries| {
+            for _ in 0..tries {
+                if limiter.try_acquire(clock::now(), true) {
+                    limiter.release();
+                    admitted += 1;
+                }
+            }
+            admitted
+        };
+        assert_eq!(try_all(&mut limiter, 2_000), 500);
+        tokio::time::advance(Duration::from_millis(100)).await;
+        assert_eq!(try_all(&mut limiter, 2_000), 550);
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert_eq!(try_all(&mut limiter, 2_000), 1_050);
+        assert!(
+            limiter.try_acquire(clock::now(), false),
+            "a repeated fetch is not rate-limited"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrency_is_limited() {
+        let mut limiter = FetchLimiter::new(500, 2, clock::now());
+        assert!(
+            limiter.try_acquire(clock::now(), true) && limiter.try_acquire(clock::now(), false)
+        );
+        assert!(
+            !limiter.try_acquire(clock::now(), true) && !limiter.try_acquire(clock::now(), false)
+        );
+        limiter.release();
+        assert!(limiter.try_acquire(clock::now(), true));
+    }
+}

@@ -1,0 +1,634 @@
+//! The single task that creates, updates and evicts views.
+//!
+//! Long, since every view event is handled here, one at a time.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_store::Reader;
+use herald_types::{Consistency, Index, SERVERS_SERVICE};
+
+use super::catalog::{UpdateError, ViewCatalog};
+use super::fetch_limiter::FetchLimiter;
+use super::negative_cache::{AbsentNames, NegativeCache};
+use super::responses::{CachedResponse, ResponseCache};
+use super::shared::{MAX_REGRESSIONS, ReadReport, Shared};
+use super::watcher::ViewWatcher;
+use super::{
+    Config, ContactCallback, Dependencies, MAX_LAST_CONTACT, MethodError, Presence, ReadOptions,
+    ViewContent, ViewError, ViewKey, ViewUpdate,
+};
+
+/// Capacity of the queue of read reports.
+const MAX_QUEUED_REPORTS: usize = 64;
+/// At the limit, one in this many views is evicted in a batch, so that the oldest need not be
+/// searched for on every insert.
+const EVICTION_DIVISOR: usize = 64;
+
+type Reply = oneshot::Sender<Result<Presence, ViewError>>;
+
+/// A request for one name.
+#[derive(Debug)]
+pub(super) struct ViewRequest {
+    pub(super) key: ViewKey,
+    pub(super) kind: RequestKind,
+    pub(super) reply: Reply,
+}
+
+/// What a caller needs to know about a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// Whether it exists; a cached result is enough.
+    Cached,
+    /// Whether it exists, as confirmed by the leader.
+    Fresh,
+    /// A view of it, whether or not it exists.
+    Watched,
+}
+
+/// The bookkeeping for one view.
+#[derive(Debug)]
+struct View {
+    generation: u64,
+    index: Index,
+    /// The result of the latest response. Only the view of `consul` exists before its first one.
+    presence: Option<Presence>,
+    regressions: u8,
+    last_used: Instant,
+    /// Stops the view's watcher when dropped.
+    _watcher: DropGuard,
+}
+
+/// The callers waiting for one fetch.
+#[derive(Debug, Default)]
+struct Waiters {
+    current: Vec<Reply>,
+    /// Callers that arrived after the fetch started, and need a later one.
+    next: Vec<Reply>,
+}
+
+/// The metrics of the views.
+#[derive(Debug)]
+struct ViewMetrics {
+    fetches: Counter,
+    rejected: Counter,
+    failed: Counter,
+    missing: Arc<AtomicUsize>,
+}
+
+/// The state of all views, owned by the view task.
+pub(super) struct ViewTask {
+    config: Config,
+    catalog: ViewCatalog,
+    reader: Reader,
+    on_contact: ContactCallback,
+    /// When a server last responded.
+    last_response_at: Option<Instant>,
+    /// Whether that server had lost the leader.
+    was_stale: bool,
+    views: HashMap<ViewKey, View>,
+    address_views: usize,
+    last_generation: u64,
+    /// Fetches in flight, by view key and by whether they must be fresh.
+    fetches: HashMap<(ViewKey, bool), Waiters>,
+    missing: NegativeCache,
+    /// Names that retain their view while they do not exist. Each has a view or a fetch in flight.
+    watched: HashSet<ViewKey>,
+    absent: AbsentNames,
+    responses: ResponseCache,
+    limiter: FetchLimiter,
+    shared: Shared,
+    reports: mpsc::Receiver<ReadReport>,
+    metrics: ViewMetrics,
+    tasks: Tasks,
+}
+
+impl ViewMetrics {
+    #[expect(clippy::cast_precision_loss, reason = "metric values")]
+    fn new(metrics: &Metrics, views: &Arc<AtomicUsize>) -> Self {
+        let counter = |name, help| metrics.register(name, help, Counter::default());
+        let show = |name, help, count: &Arc<AtomicUsize>| {
+            let count = Arc::clone(count);
+            metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
+        };
+        let missing = Arc::default();
+        show("views", "Names that are cached and watched for DNS", views);
+        show("views_missing", "Names in the negative cache", &missing);
+        Self {
+            fetches: counter(
+                "views_reads",
+                "Fetches of names that DNS did not have in its cache",
+            ),
+            rejected: counter(
+                "views_refused",
+                "Fetches of uncached names that were rejected by the rate or concurrency limit",
+            ),
+            failed: counter("views_failures", "Fetches of uncached names that failed"),
+            missing,
+        }
+    }
+}
+
+impl ViewTask {
+    pub(super) fn new(
+        config: Config,
+        start: Dependencies,
+        wakeup: watch::Sender<()>,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Self {
+        let (report_sender, reports) = mpsc::channel(MAX_QUEUED_REPORTS);
+        let view_count = Arc::default();
+        let view_metrics = ViewMetrics::new(metrics, &view_count);
+        let now = clock::now();
+        let shared = Shared {
+            source: start.source,
+            permits: Arc::new(Semaphore::new(config.timing.max_blocking_queries)),
+            timing: config.timing.clone(),
+            reports: report_sender,
+            view_count,
+            wakeup,
+        };
+        let mut task = Self {
+            catalog: ViewCatalog::new(start.writer),
+            reader: start.reader,
+            on_contact: start.on_contact,
+            last_response_at: None,
+            was_stale: false,
+            views: HashMap::new(),
+            address_views: 0,
+            last_generation: 0,
+            fetches: HashMap::new(),
+            missing: NegativeCache::new(config.max_missing, config.missing_ttl),
+            watched: HashSet::new(),
+            absent: AbsentNames::default(),
+            responses: ResponseCache::default(),
+            limiter: FetchLimiter::new(config.fetches_per_second, config.max_fetches, now),
+            config,
+            shared,
+            reports,
+            metrics: view_metrics,
+            tasks: tasks.clone(),
+        };
+        if let Ok(servers) = SERVERS_SERVICE.parse() {
+            task.start_view(ViewKey::Service(servers), Index::ZERO, None);
+        }
+        task
+    }
+
+    /// Returns the shared handles: the view count, the watched names that are missing, and the
+    /// cached responses.
+    pub(super) fn shared_handles(&self) -> (Arc<AtomicUsize>, AbsentNames, ResponseCache) {
+        (
+            Arc::clone(&self.shared.view_count),
+            self.absent.clone(),
+            self.responses.clone(),
+        )
+    }
+
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<ViewRequest>) {
+        let mut sweep = tokio::time::interval(self.config.sweep_interval);
+        loop {
+            tokio::select! {
+                request = requests.recv() => match request {
+                    Some(request) => self.handle_request(request),
+                    None => return,
+                },
+                // `shared` holds a sender, so this channel never closes.
+                Some(reports) = self.reports.recv() => self.handle_report(reports),
+                _ = sweep.tick() => self.sweep(),
+            }
+            self.metrics
+                .missing
+                .store(self.missing.len(), Ordering::Relaxed);
+            self.shared
+                .view_count
+                .store(self.views.len(), Ordering::Relaxed);
+        }
+    }
+
+    fn handle_request(&mut self, request: ViewRequest) {
+        let (now, fresh) = (clock::now(), request.kind == RequestKind::Fresh);
+        if request.kind == RequestKind::Watched {
+            self.watched.insert(request.key.clone());
+            self.missing.remove(&request.key);
+        }
+        let view = self.views.get_mut(&request.key);
+        let known = view.and_then(|view| Some((view.presence?, view)));
+        let is_first = known.is_none();
+        if !fresh {
+            if let Some((presence, view)) = known {
+                view.last_used = now;
+                return send_reply(request.reply, Ok(presence));
+            }
+            if self.missing.contains(&request.key, now) {
+                return send_reply(request.reply, Ok(Presence::Missing));
+            }
+        }
+        let key = (request.key, fresh);
+        let has_capacity = self.has_capacity_for(&key.0);
+        match self.fetches.get_mut(&key) {
+            // The fetch in flight started before this request, so it is not fresh enough.
+            Some(waiters) if fresh => waiters.next.push(request.reply),
+            Some(waiters) => waiters.current.push(request.reply),
+            None if has_capacity && self.limiter.try_acquire(now, is_first) => {
+                self.start_fetch(key, vec![request.reply]);
+            }
+            None => {
+                self.metrics.rejected.inc();
+                self.unwatch_without_view(&key.0);
+                send_reply(request.reply, Err(ViewError::Busy));
+            }
+        }
+    }
+
+    fn unwatch_without_view(&mut self, view_key: &ViewKey) {
+        if !self.views.contains_key(view_key) {
+            self.watched.remove(view_key);
+        }
+    }
+
+    /// Returns whether the limit on concurrent address fetches allows a fetch of this key.
+    fn has_capacity_for(&self, view_key: &ViewKey) -> bool {
+        let is_address = |it: &ViewKey| matches!(it, ViewKey::Address(_));
+        let in_flight = self.fetches.keys().filter(|(it, _)| is_address(it));
+        !is_address(view_key) || in_flight.count() < self.config.max_address_fetches
+    }
+
+    /// Starts a fetch that the limiter has admitted.
+    fn start_fetch(&mut self, (view_key, fresh): (ViewKey, bool), waiters: Vec<Reply>) {
+        self.metrics.fetches.inc();
+        let options = ReadOptions {
+            consistency: if fresh {
+                Consistency::Default
+            } else {
+                Consistency::Stale
+            },
+            index: Index::ZERO,
+            wait: Duration::ZERO,
+            timeout: self.config.fetch_timeout,
+            is_watch: false,
+        };
+        let entry = self.fetches.entry((view_key.clone(), fresh)).or_default();
+        entry.current = waiters;
+        let (source, reports) = (Arc::clone(&self.shared.source), self.shared.reports.clone());
+        self.tasks.spawn(async move {
+            let outcome = source.read(&view_key, &options).await;
+            let report = ReadReport::Fetched {
+                key: view_key,
+                fresh,
+                outcome,
+            };
+            // The send fails only when the agent is stopping.
+            drop(reports.send(report).await);
+        });
+    }
+
+    fn handle_report(&mut self, reports: ReadReport) {
+        match reports {
+            ReadReport::Fetched {
+                key: view_key,
+                fresh,
+                outcome,
+            } => self.finish_fetch(view_key, fresh, outcome),
+            ReadReport::Contact(last_contact) => self.record_contact(last_contact),
+            ReadReport::Watched {
+                key: view_key,
+                generation,
+                last_contact,
+                update,
+            } => {
+                // Ignore a late report from the watcher of a view that has since been removed.
+                if self
+                    .views
+                    .get(&view_key)
+                    .is_none_or(|view| view.generation != generation)
+                {
+                    return;
+                }
+                if let Some(update) = update
+                    && let Err(error) = self.apply_update(&view_key, update)
+                {
+                    tracing::error!("{view_key} could not be updated: {error}");
+                    // The view is now out of date and must not be served.
+                    self.evict(&view_key);
+                    return;
+                }
+                self.record_contact(last_contact);
+            }
+        }
+    }
+
+    /// Removes a view, unless it is that of `consul`. The next query fetches it again.
+    fn evict(&mut self, view_key: &ViewKey) {
+        if !is_pinned(view_key)
+            && let Err(error) = self.remove(view_key)
+        {
+            tracing::error!("{view_key} could not be evicted: {error}");
+        }
+    }
+
+    /// Applies the result of a finished fetch and replies to its callers.
+    fn finish_fetch(
+        &mut self,
+        view_key: ViewKey,
+        fresh: bool,
+        outcome: Result<ViewUpdate, MethodError>,
+    ) {
+        self.limiter.release();
+        let key = (view_key, fresh);
+        let Some(waiters) = self.fetches.remove(&key) else {
+            return;
+        };
+        let outcome = outcome.map_err(ViewError::from).and_then(|update| {
+            let last_contact = update.last_contact;
+            let presence = self.apply_update(&key.0, update);
+            let presence =
+                presence.map_err(|error| ViewError::InvalidResponse(error.to_string()))?;
+            self.record_contact(last_contact);
+            Ok(presence)
+        });
+        if let Err(error) = &outcome {
+            self.metrics.failed.inc();
+            self.unwatch_without_view(&key.0);
+            tracing::debug!("failed to fetch {}: {error}", key.0);
+        }
+        for reply in waiters.current {
+            send_reply(reply, outcome.clone());
+        }
+        if !waiters.next.is_empty() {
+            // This reuses the slot that was just released, so it cannot fail.
+            self.limiter.try_acquire(clock::now(), false);
+            self.start_fetch(key, waiters.next);
+        }
+    }
+
+    /// Records that a server has responded.
+    fn record_contact(&mut self, last_contact: Duration) {
+        self.last_response_at = Some(clock::now());
+        self.responses.record_contact(last_contact);
+        let is_stale = last_contact > MAX_LAST_CONTACT;
+        if std::mem::replace(&mut self.was_stale, is_stale) && !is_stale {
+            // Blocking queries may still be waiting on the stale server.
+            self.shared.wakeup.send_replace(());
+        }
+        (self.on_contact)(last_contact);
+    }
+
+    /// Applies a server's update. It is visible to DNS when this returns.
+    fn apply_update(
+        &mut self,
+        view_key: &ViewKey,
+        update: ViewUpdate,
+    ) -> Result<Presence, UpdateError> {
+        let now = clock::now();
+        let index = update.index;
+        if let Some(view) = self.views.get_mut(view_key)
+            && let Some(presence) = view.presence
+            && index < view.index
+        {
+            // An older index usually comes from a lagging server. Accept it only when servers that
+            // have a leader keep reporting it.
+            if !(update.has_leader && view.regressions >= MAX_REGRESSIONS) {
+                view.regressions += u8::from(update.has_leader);
+                return Ok(presence);
+            }
+            self.catalog.reset_indexes();
+        }
+        let Some(content) = update.content else {
+            self.missing.put(view_key.clone(), now);
+            if self.watched.contains(view_key) && !self.views.contains_key(view_key) {
+                self.enforce_count_limit(view_key, now)?;
+                self.start_view(view_key.clone(), index, None);
+            }
+            return self
+                .mark_missing(view_key, index)
+                .map(|()| Presence::Missing);
+        };
+        self.missing.remove(view_key);
+        if !self.views.contains_key(view_key) {
+            self.enforce_count_limit(view_key, now)?;
+        }
+        match (view_key, content) {
+            (ViewKey::Service(name), ViewContent::Service(state)) => {
+                self.catalog.put_service(name, &state, index)?;
+            }
+            (_, ViewContent::Node(node)) => self.catalog.put_node(&node, index)?,
+            (ViewKey::Address(ip), ViewContent::Owner(owner)) => {
+                self.catalog.writer.set_owner(*ip, Some(owner));
+            }
+            (ViewKey::Read(read), ViewContent::Response(body)) => {
+                let current_at = now.checked_sub(update.last_contact).unwrap_or(now);
+                self.responses.put(
+                    read,
+                    CachedResponse {
+                        body,
+                        index,
+                        current_at,
+                    },
+                );
+            }
+            (_, ViewContent::Service(_) | ViewContent::Owner(_) | ViewContent::Response(_)) => {}
+        }
+        match self.views.get_mut(view_key) {
+            Some(view) => {
+                view.index = index;
+                (view.presence, view.regressions) = (Some(Presence::Present), 0);
+            }
+            None => self.start_view(view_key.clone(), index, Some(Presence::Present)),
+        }
+        self.absent.set(view_key, false);
+        self.enforce_memory_limit(view_key, now)?;
+        Ok(Presence::Present)
+    }
+
+    /// Records that a name does not exist, or no longer does.
+    fn mark_missing(&mut self, view_key: &ViewKey, index: Index) -> Result<(), UpdateError> {
+        let is_watched = self.watched.contains(view_key);
+        match self.views.get_mut(view_key) {
+            Some(view) if is_watched || is_pinned(view_key) => {
+                self.absent.set(view_key, is_watched);
+                view.index = index;
+                (view.presence, view.regressions) = (Some(Presence::Missing), 0);
+                self.release_data(view_key)
+            }
+            Some(_) => self.remove(view_key),
+            None => Ok(()),
+        }
+    }
+
+    /// Creates a view and spawns its watcher.
+    fn start_view(&mut self, view_key: ViewKey, index: Index, presence: Option<Presence>) {
+        self.last_generation += 1;
+        let stop = CancellationToken::new();
+        let watcher = ViewWatcher {
+            shared: self.shared.clone(),
+            key: view_key.clone(),
+            generation: self.last_generation,
+            index,
+            regressions: 0,
+            is_heartbeat: is_pinned(&view_key),
+        };
+        let stopped = stop.clone();
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = stopped.cancelled() => {}
+                () = watcher.run() => {}
+            }
+        });
+        self.address_views += usize::from(matches!(view_key, ViewKey::Address(_)));
+        let view = View {
+            generation: self.last_generation,
+            index,
+            presence,
+            regressions: 0,
+            last_used: clock::now(),
+            _watcher: stop.drop_guard(),
+        };
+        self.views.insert(view_key, view);
+    }
+
+    /// Stops a view and releases its data.
+    fn remove(&mut self, view_key: &ViewKey) -> Result<(), UpdateError> {
+        self.watched.remove(view_key);
+        self.absent.set(view_key, false);
+        if self.views.remove(view_key).is_some() {
+            self.address_views -= usize::from(matches!(view_key, ViewKey::Address(_)));
+        }
+        self.release_data(view_key)
+    }
+
+    fn release_data(&mut self, view_key: &ViewKey) -> Result<(), UpdateError> {
+        match view_key {
+            ViewKey::Service(name) => self.catalog.drop_service(name),
+            ViewKey::Node(name) => self.catalog.drop_node(name),
+            ViewKey::Address(ip) => {
+                self.catalog.writer.set_owner(*ip, None);
+                Ok(())
+            }
+            ViewKey::Read(read) => {
+                self.responses.remove(read);
+                Ok(())
+            }
+        }
+    }
+
+    /// Evicts the least recently used views if the count is at its limit.
+    fn enforce_count_limit(&mut self, view_key: &ViewKey, now: Instant) -> Result<(), UpdateError> {
+        let is_address = matches!(view_key, ViewKey::Address(_));
+        let (count, max) = if is_address {
+            (self.address_views, self.config.max_address_views)
+        } else {
+            (self.views.len(), self.config.max_views)
+        };
+        if count < max {
+            return Ok(());
+        }
+        let oldest = self.oldest_first(now);
+        let oldest = oldest.filter(|it| !is_address || matches!(it, ViewKey::Address(_)));
+        let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
+        oldest
+            .take(evict_count)
+            .try_for_each(|view_key| self.remove(&view_key))
+    }
+
+    /// Evicts the least recently used views, except `newest`, while they exceed the memory limit.
+    fn enforce_memory_limit(&mut self, newest: &ViewKey, now: Instant) -> Result<(), UpdateError> {
+        // Cached responses have their own limits, so that they never evict a DNS name.
+        let is_read = |key: &ViewKey| matches!(key, ViewKey::Read(_));
+        let is_full = |task: &Self| match newest {
+            ViewKey::Read(_) => task.responses.is_full(),
+            _ => task.reader.catalog().bytes() > task.config.max_bytes,
+        };
+        if !is_full(self) {
+            return Ok(());
+        }
+        for view_key in self.oldest_first(now).filter(|it| it != newest) {
+            if is_read(&view_key) == is_read(newest) {
+                self.remove(&view_key)?;
+                if !is_full(self) {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the evictable views, least recently used first.
+    fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = ViewKey> + use<> {
+        self.refresh_last_used(now);
+        let views = self.views.iter().filter(|(it, _)| !is_pinned(it));
+        let mut oldest: Vec<_> = views
+            .map(|(it, view)| (view.last_used, it.clone()))
+            .collect();
+        oldest.sort_unstable_by_key(|(used, _)| *used);
+        oldest.into_iter().map(|(_, view_key)| view_key)
+    }
+
+    /// Removes unused views, but only while servers are reachable to fetch them again.
+    fn sweep(&mut self) {
+        let now = clock::now();
+        self.missing.sweep(now);
+        self.refresh_last_used(now);
+        let recent = self.config.timing.heartbeat_interval + self.config.timing.timeout;
+        if self.last_response_at.is_none_or(|at| now - at > recent) {
+            return;
+        }
+        let config = &self.config;
+        let views = self.views.iter().filter(|(view_key, view)| {
+            let max = match view_key {
+                ViewKey::Address(_) => config.max_address_idle,
+                ViewKey::Read(read) if !read.is_polled => config.max_response_idle,
+                _ => config.max_idle,
+            };
+            !is_pinned(view_key) && now - view.last_used > max
+        });
+        let unused: Vec<_> = views.map(|(view_key, _)| view_key.clone()).collect();
+        for view_key in unused {
+            self.evict(&view_key);
+        }
+    }
+
+    /// Collects from the DNS slots which views have been used since the last call.
+    fn refresh_last_used(&mut self, now: Instant) {
+        let dns = self.reader.dns();
+        for (view_key, view) in &mut self.views {
+            let used = match view_key {
+                ViewKey::Service(name) => {
+                    let slot = dns.service(&name.folded());
+                    slot.is_some_and(|slot| slot.take_used())
+                }
+                ViewKey::Node(name) => {
+                    let slot = dns.node(&name.folded());
+                    slot.is_some_and(|slot| slot.take_used())
+                }
+                ViewKey::Address(ip) => dns.take_owner_used(*ip),
+                // Every use arrives as a request, which updates the time.
+                ViewKey::Read(_) => false,
+            };
+            if used {
+                view.last_used = now;
+            }
+        }
+    }
+}
+
+/// Returns whether this is the view of `consul`, which is never removed.
+fn is_pinned(view_key: &ViewKey) -> bool {
+    matches!(view_key, ViewKey::Service(name) if name.as_str() == SERVERS_SERVICE)
+}
+
+fn send_reply(reply: Reply, outcome: Result<Presence, ViewError>) {
+    // The caller may have given up.
+    drop(reply.send(outcome));
+}

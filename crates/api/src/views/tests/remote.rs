@@ -1,0 +1,52 @@
+//! Tests of what remote datacenter views add: watched names and a memory limit.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn watched_name_stays_missing_without_further_fetches() {
+    let world = World::new(Config::remote());
+    world.servers.set("other", Some(80));
+    let is_absent = || world.views.absent().contains(&service("web"));
+    assert_eq!(
+        world.views.watch(service("web")).await,
+        Ok(Presence::Missing)
+    );
+    advance(30 * SECOND).await;
+    assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
+    assert!(is_absent());
+    for port in [Some(80), None, Some(81)] {
+        world.servers.set("web", port);
+        advance(SECOND).await;
+        assert_eq!((world.port("web"), is_absent()), (port, port.is_none()));
+    }
+    assert_eq!(world.reads(), 1);
+    world.servers.set("web", None);
+    advance(700 * SECOND).await;
+    assert_eq!(
+        (world.views.count(), is_absent()),
+        (1, false),
+        "evicted when unused"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn oldest_views_are_evicted_at_the_memory_limit() {
+    let names = ["a", "b", "c", "d"];
+    let measured = World::new(Config::remote());
+    for name in &names[..2] {
+        measured.servers.set(name, Some(80));
+        measured.fetch(name).await.unwrap();
+    }
+    let world = World::new(Config {
+        max_bytes: measured.reader.catalog().bytes(),
+        ..Config::remote()
+    });
+    for name in names {
+        world.servers.set(name, Some(80));
+        assert_eq!(world.fetch(name).await, Ok(Presence::Present));
+    }
+    assert_eq!(
+        names.map(|name| world.port(name)),
+        [None, None, Some(80), Some(80)]
+    );
+}

@@ -1,0 +1,209 @@
+//! Limits a resource shared by all connections, with a quota per address so that one address cannot
+//! exhaust it.
+//!
+//! **Invariant**: a reservation takes the same amount from the address's quota and from the total.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Minimum number of tracked addresses before idle ones are swept.
+const MIN_SWEEP_SIZE: usize = 64;
+
+/// The total capacity and the quotas of all addresses. Clones share them.
+#[derive(Clone, Debug)]
+pub struct QuotaPool(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    total: Arc<Semaphore>,
+    max_per_source: usize,
+    sources: Mutex<Sources>,
+}
+
+#[derive(Debug, Default)]
+struct Sources {
+    by_address: HashMap<IpAddr, Weak<Semaphore>>,
+    /// The map size that triggers the next sweep of idle addresses.
+    sweep_at: usize,
+}
+
+/// The quota of one address, or a total without per-address limits.
+#[derive(Clone, Debug)]
+pub struct Quota {
+    total: Arc<Semaphore>,
+    per_source: Option<Arc<Semaphore>>,
+}
+
+/// Reserved capacity, released on drop.
+#[derive(Debug)]
+pub struct Reservation {
+    total: OwnedSemaphorePermit,
+    per_source: Option<OwnedSemaphorePermit>,
+}
+
+impl QuotaPool {
+    /// Creates a pool of `total` units, of which one address may hold `per_source`.
+    pub fn new(total: usize, per_source: usize) -> Self {
+        Self(Arc::new(Inner {
+            total: Arc::new(Semaphore::new(total.min(Semaphore::MAX_PERMITS))),
+            max_per_source: per_source.min(Semaphore::MAX_PERMITS),
+            sources: Mutex::default(),
+        }))
+    }
+
+    /// Returns the quota of `address`, shared by all its connections.
+    pub fn for_address(&self, address: IpAddr) -> Quota {
+        let address = address.to_canonical();
+        let mut sources = self
+            .0
+            .sources
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let known = sources.by_address.get(&address).and_then(Weak::upgrade);
+        let per_source = known.unwrap_or_else(|| {
+            let per_source = Arc::new(Semaphore::new(self.0.max_per_source));
+            sources.insert(address, Arc::downgrade(&per_source));
+            per_source
+        });
+        Quota {
+            total: Arc::clone(&self.0.total),
+            per_source: Some(per_source),
+        }
+    }
+}
+
+impl Sources {
+    fn insert(&mut self, address: IpAddr, quota: Weak<Semaphore>) {
+        if self.by_address.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
+            self.by_address.retain(|_, quota| quota.strong_count() > 0);
+            self.sweep_at = 2 * self.by_address.len();
+        }
+        self.by_address.insert(address, quota);
+    }
+}
+
+impl Quota {
+    /// Creates a quota of `total` units with no per-address limit.
+    pub fn new(total: usize) -> Self {
+        Self {
+            total: Arc::new(Semaphore::new(total.min(Semaphore::MAX_PERMITS))),
+            per_source: None,
+        }
+    }
+
+    /// Reserves `units` if they are available now.
+    pub fn try_reserve(&self, units: usize) -> Option<Reservation> {
+        let units = u32::try_from(units).ok()?;
+        let take =
+            |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_many_owned(units).ok();
+        let per_source = match &self.per_source {
+            Some(semaphore) => Some(take(semaphore)?),
+            None => None,
+        };
+        let total = take(&self.total)?;
+        Some(Reservation { total, per_source })
+    }
+
+    /// Reserves one unit, waiting until it is available. Cancel-safe.
+    pub async fn reserve_one(&self) -> Reservation {
+        // Acquire the address's unit first. Otherwise an address at its limit would hold shared
+        // capacity while it waits.
+        let per_source = match &self.per_source {
+            Some(semaphore) => Some(acquire_one(semaphore).await),
+            None => None,
+        };
+        let total = acquire_one(&self.total).await;
+        Reservation { total, per_source }
+    }
+}
+
+async fn acquire_one(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    let one = Arc::clone(semaphore).acquire_owned().await;
+    one.expect("the semaphore is never closed")
+}
+
+impl Reservation {
+    /// Returns the number of units reserved.
+    pub fn units(&self) -> usize {
+        self.total.num_permits()
+    }
+
+    /// Merges `other`, which must come from the same quota.
+    pub fn merge(&mut self, other: Self) {
+        self.total.merge(other.total);
+        match (&mut self.per_source, other.per_source) {
+            (Some(held), Some(other)) => held.merge(other),
+            (None, other) => self.per_source = other,
+            (Some(_), None) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(last: u8) -> IpAddr {
+        [127, 0, 0, last].into()
+    }
+
+    #[test]
+    fn one_address_leaves_capacity_for_others() {
+        let pool = QuotaPool::new(10, 6);
+        let first = pool.for_address(address(1));
+        let held = first.try_reserve(6).unwrap();
+        assert!(pool.for_address(address(1)).try_reserve(1).is_none());
+        let second = pool.for_address(address(2));
+        let other = second.try_reserve(4).unwrap();
+        assert!(second.try_reserve(1).is_none());
+        assert_eq!((held.units(), other.units()), (6, 4));
+        drop(held);
+        assert!(second.try_reserve(2).is_some());
+        assert!(first.try_reserve(6).is_some());
+    }
+
+    #[test]
+    fn failed_reservation_releases_address_quota() {
+        let pool = QuotaPool::new(4, 3);
+        let _first = pool.for_address(address(1)).try_reserve(3).unwrap();
+        let second = pool.for_address(address(2));
+        assert!(second.try_reserve(2).is_none());
+        assert_eq!(second.per_source.as_ref().unwrap().available_permits(), 3);
+    }
+
+    #[test]
+    fn addresses_without_connections_are_forgotten() {
+        let pool = QuotaPool::new(4, 3);
+        let in_use = pool.for_address(address(1));
+        for host in 0..1_000_u32 {
+            drop(pool.for_address(std::net::Ipv4Addr::from_bits(0x0a00_0000 + host).into()));
+        }
+        let sources = pool.0.sources.lock().unwrap();
+        assert!(sources.by_address.len() <= 2 * MIN_SWEEP_SIZE);
+        assert!(sources.by_address[&address(1)].upgrade().is_some());
+        drop(in_use);
+    }
+
+    #[tokio::test]
+    async fn waiting_address_does_not_block_others() {
+        let pool = QuotaPool::new(4, 2);
+        let quota = pool.for_address(address(1));
+        let mut held = quota.reserve_one().await;
+        held.merge(quota.reserve_one().await);
+        assert_eq!(held.units(), 2);
+        let waiting = quota.reserve_one();
+        tokio::pin!(waiting);
+        tokio::select! {
+            biased;
+            _ = &mut waiting => panic!("the quota is exhausted"),
+            () = std::future::ready(()) => {}
+        }
+        // Other addresses are not blocked by the waiter.
+        drop(pool.for_address(address(2)).reserve_one().await);
+        drop(held);
+        assert_eq!(waiting.await.units(), 1);
+    }
+}

@@ -1,0 +1,63 @@
+//! TLS configuration keys. Consul accepts each at the top level and in the sections of `tls`.
+//!
+//! Both forms may be present if they agree, as in files shared by agents of several releases.
+
+use std::path::PathBuf;
+
+use crate::document::keys::Key;
+use crate::document::{Fields, FromField, Node};
+
+/// The sections of `tls` that apply to the agent RPC. The first one wins.
+const SECTIONS: [&str; 2] = ["tls.internal_rpc", "tls.defaults"];
+
+/// Declares a key in both forms.
+pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) -> Key<T> {
+    Key::new(name, move |source| {
+        let top = source.fields.get(name);
+        from_sections(source.fields, name, top)
+    })
+}
+
+/// Declares `verify_incoming`, which either of two top-level keys enables.
+pub(super) fn verify_incoming() -> Key<bool> {
+    Key::new("verify_incoming|verify_incoming_rpc", |source| {
+        let rpc_only: Option<bool> = source.fields.get("verify_incoming_rpc");
+        let top = rpc_only.max(source.fields.get("verify_incoming"));
+        from_sections(source.fields, "verify_incoming", top)
+    })
+}
+
+fn from_sections<T: FromField + PartialEq>(
+    fields: &mut Fields<'_>,
+    name: &'static str,
+    top: Option<T>,
+) -> Option<T> {
+    let mut found = None;
+    for section in SECTIONS {
+        if let Some(mut field) = fields.section(section).take(name)
+            && let Some(value) = field.get()
+            && found.is_none()
+        {
+            if top.as_ref().is_some_and(|top| *top != value) {
+                let conflict = format!("is not what {name} says, which is another spelling of it");
+                field.reject::<()>(conflict);
+            }
+            found = Some(value);
+        }
+    }
+    found.or(top)
+}
+
+/// Returns the form of the key `name` that the configuration uses.
+pub fn configured_key(tree: &Node, name: &str) -> String {
+    let keys = SECTIONS.map(|section| format!("{section}.{name}"));
+    let mut keys = keys.into_iter().chain([format!("{name}_rpc")]);
+    let written = keys.find(|key| tree.find(key).is_some());
+    written.unwrap_or_else(|| name.to_owned())
+}
+
+/// Presents a path, or an empty string if it is unset.
+#[expect(clippy::ref_option, reason = "a presenter takes its field")]
+pub(super) fn path(path: &Option<PathBuf>) -> serde_json::Value {
+    path.clone().unwrap_or_default().to_string_lossy().into()
+}

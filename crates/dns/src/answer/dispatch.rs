@@ -1,0 +1,89 @@
+//! Picks out the queries for the recursors, the answers that `aliases` completes, and the requests
+//! of secondary name servers.
+
+use super::Exchange;
+use crate::answer::state::{PendingAlias, WorkerState};
+use crate::config::settings::ZoneMatch;
+use crate::handler::Reply;
+use crate::wire::encode::{Rcode, rtype};
+
+/// RD, in the third byte of a message.
+const RECURSION_DESIRED: u8 = 0x01;
+/// RA, in the fourth byte.
+const RECURSION_AVAILABLE: u8 = 0x80;
+/// The RCODE, in the fourth byte.
+const RCODE: u8 = 0x0f;
+
+/// Clears RA in the answer to a client that may not use the recursors.
+#[cold]
+pub(super) fn deny_recursion(buffer: &mut [u8], reply: Reply) {
+    if let (Reply::Send(_), Some(flags)) = (reply, buffer.get_mut(3)) {
+        *flags &= !RECURSION_AVAILABLE;
+    }
+}
+
+impl Exchange<'_> {
+    /// Returns whether this server is the primary for the queried zone. Until a leader has
+    /// published the zone, SOA queries are answered as on any other agent.
+    #[cold]
+    pub(super) fn is_for_primary(
+        &self,
+        worker_state: &WorkerState,
+        zone_match: ZoneMatch<'_>,
+    ) -> bool {
+        let zone = self.settings.primary();
+        let is_published = || {
+            worker_state
+                .catalog
+                .peek(|state| state.zone.version().is_some())
+        };
+        self.settings.transfer_settings().is_some()
+            && matches!(zone_match, ZoneMatch::Catalog(_))
+            && self.name.suffix(0) == &*zone.wire
+            && worker_state.catalog.is_complete()
+            && (self.query.qtype != rtype::SOA || is_published())
+    }
+
+    /// Returns whether there are recursors and this client may use them.
+    #[inline]
+    pub(super) fn may_recurse(&self) -> bool {
+        self.settings.recurses_for(self.received.source.ip())
+    }
+
+    /// Forwards an external name to the recursors, or answers REFUSED if the client may not use
+    /// them.
+    pub(super) fn forward(&self, buffer: &mut [u8]) -> Reply {
+        if self.may_recurse() {
+            return Reply::Forward;
+        }
+        self.reject(buffer, Rcode::Refused)
+    }
+
+    /// Passes an answer that ends in an alias to the slow path, if `target` can be resolved there.
+    #[cold]
+    pub(super) fn dispatch_alias(
+        &self,
+        buffer: &[u8],
+        reply: Reply,
+        target: PendingAlias,
+    ) -> Reply {
+        let (Reply::Send(length), [_, _, flags, code, ..]) = (reply, buffer) else {
+            return reply;
+        };
+        let is_resolvable = target == PendingAlias::Internal
+            || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
+        match (length.try_into(), self.max_bytes.try_into()) {
+            // SERVFAIL may have replaced the answer since the alias was written.
+            (Ok(length), Ok(max_bytes))
+                if is_resolvable && code & RCODE == Rcode::NoError as u8 =>
+            {
+                Reply::Alias {
+                    length,
+                    max_bytes,
+                    has_edns: self.edns.is_some(),
+                }
+            }
+            _ => reply,
+        }
+    }
+}

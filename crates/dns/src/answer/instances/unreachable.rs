@@ -1,0 +1,38 @@
+//! Decides whether a service's answer includes instances on nodes that are marked unreachable.
+
+use herald_store::catalog::index::{Eligible, Family, InstanceView, Subset};
+
+use super::tags::Tags;
+use crate::answer::state::Context;
+use crate::wire::encode::rtype;
+
+/// Chooses the group to answer from. Instances on unreachable nodes are used only if no other
+/// instance has a record of the queried type.
+#[cold]
+#[inline(never)]
+pub(crate) fn prefer_reachable<'v>(
+    context: &Context<'_>,
+    subset: &'v Subset,
+    tags: Option<Tags<'_>>,
+) -> &'v Eligible {
+    let only_passing = context.settings.only_passing;
+    let qualifies = |view: &InstanceView| {
+        !(only_passing && view.warning) && tags.is_none_or(|tags| tags.matches(view))
+    };
+    let with_any = subset.eligible_for(|group| group.has(qualifies));
+    let has_address = |view: &InstanceView| qualifies(view) && view.family() != Family::Host;
+    let fits = |view: &InstanceView| match context.qtype {
+        rtype::A => view.v4.is_some(),
+        _ => view.v6.is_some(),
+    };
+    // A CNAME covers all types, so it cannot be mixed with addresses from the other group
+    // (RFC 2181 §10.1).
+    if matches!(context.qtype, rtype::A | rtype::AAAA) && with_any.has(has_address) {
+        let with_family =
+            subset.eligible_for(|group| group.has(|view| qualifies(view) && fits(view)));
+        if with_family.has(|view| qualifies(view) && fits(view)) {
+            return with_family;
+        }
+    }
+    with_any
+}

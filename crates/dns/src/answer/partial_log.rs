@@ -1,0 +1,142 @@
+//! Limits log lines about partial answers to one per hour for each service.
+//!
+//! **Invariant**: a worker consults the shared table only occasionally, and never blocks.
+
+use std::collections::hash_map::DefaultHasher;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use herald_base::clock;
+use herald_types::ServiceName;
+
+/// Minimum time between two log lines about one service.
+const LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Maximum number of services logged per interval.
+const TABLE_SIZE: usize = 1024;
+
+/// Number of table entries that a service can hash to.
+const WAYS: usize = 4;
+
+/// A worker checks whether a log line is due for one in this many partial answers.
+const CHECK_EVERY: u32 = 64;
+
+/// Number of initial partial answers for which a worker always checks.
+const INITIAL_CHECKS: u32 = 1024;
+
+/// The services whose partial answers were logged in the last hour, shared by all workers of an
+/// agent.
+#[derive(Debug, smart_default::SmartDefault)]
+pub struct PartialAnswerLog {
+    #[default(clock::monotonic())]
+    started: std::time::Instant,
+    /// Each entry packs half the hash of a service name with the time it was logged, in seconds
+    /// since `started`, counted from 1.
+    #[default((0..TABLE_SIZE).map(|_| AtomicU64::new(0)).collect())]
+    entries: Box<[AtomicU64]>,
+}
+
+impl PartialAnswerLog {
+    /// Returns whether a line about `service` is due, and if so records it as logged.
+    fn is_due(&self, service: &ServiceName, since_start: Duration) -> bool {
+        let mut hasher = DefaultHasher::new();
+        service.hash(&mut hasher);
+        let hash = hasher.finish();
+        let now = since_start.as_secs() + 1;
+        let entry = (hash & !u64::from(u32::MAX)) | (now & u64::from(u32::MAX));
+        let start =
+            usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) % (TABLE_SIZE / WAYS) * WAYS;
+        let slots = self.entries.get(start..start + WAYS).unwrap_or_default();
+        let is_recent = |stored: u64| {
+            let at = stored & u64::from(u32::MAX);
+            at != 0 && now.saturating_sub(at) < LOG_INTERVAL.as_secs()
+        };
+        let mut free = None;
+        for slot in slots {
+            let stored = slot.load(Ordering::Relaxed);
+            if !is_recent(stored) {
+                free = free.or(Some((slot, stored)));
+            } else if stored >> 32 == entry >> 32 {
+                return false;
+            }
+        }
+        // If another worker claims the entry first, this one does not log.
+        free.is_some_and(|(slot, stored)| {
+            let taken = slot.compare_exchange(stored, entry, Ordering::Relaxed, Ordering::Relaxed);
+            taken.is_ok()
+        })
+    }
+}
+
+/// Throttles a worker's checks of [`PartialAnswerLog`], each of which costs as much as a small answer.
+#[derive(Debug)]
+pub(crate) struct LogThrottle {
+    log: Option<Arc<PartialAnswerLog>>,
+    /// Grows by 1 with each partial answer. A check costs [`CHECK_EVERY`].
+    credit: u32,
+}
+
+impl LogThrottle {
+    pub(crate) fn new(log: Option<Arc<PartialAnswerLog>>) -> Self {
+        Self {
+            log,
+            credit: INITIAL_CHECKS * CHECK_EVERY,
+        }
+    }
+
+    pub(crate) fn is_due(&mut self, service: &ServiceName) -> bool {
+        let Some(log) = &self.log else {
+            return false;
+        };
+        self.credit += 1;
+        let Some(credit) = self.credit.checked_sub(CHECK_EVERY) else {
+            return false;
+        };
+        self.credit = credit;
+        log.is_due(service, clock::monotonic() - log.started)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_is_logged_once_per_hour() {
+        let log = PartialAnswerLog::default();
+        let [web, db]: [ServiceName; 2] = ["web", "db"].map(|name| name.parse().unwrap());
+        let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
+        assert!(log.is_due(&web, minutes(0)));
+        assert!(!log.is_due(&web, minutes(0)));
+        assert!(log.is_due(&db, minutes(1)));
+        assert!(!log.is_due(&"WEB".parse().unwrap(), minutes(59)));
+        assert!(log.is_due(&web, minutes(60)));
+        assert!(!log.is_due(&web, minutes(61)));
+        assert!(!log.is_due(&db, minutes(60)));
+    }
+
+    #[test]
+    fn worker_checks_all_initial_answers_then_samples() {
+        let mut throttle = LogThrottle::new(Some(Arc::default()));
+        let mut due = |names: std::ops::Range<u32>| {
+            let names =
+                names.map(|number| -> ServiceName { format!("web-{number}").parse().unwrap() });
+            names.filter(|name| throttle.is_due(name)).count()
+        };
+        assert!(due(0..100) > 90);
+        due(100..2000);
+        assert!(due(2000..2640) <= 10);
+    }
+
+    #[test]
+    fn many_services_cannot_flood_the_log() {
+        let log = PartialAnswerLog::default();
+        let due = (0..10_000).filter(|number| {
+            let name = format!("web-{number}").parse().unwrap();
+            log.is_due(&name, Duration::ZERO)
+        });
+        assert!((TABLE_SIZE / 2..=TABLE_SIZE).contains(&due.count()));
+    }
+}

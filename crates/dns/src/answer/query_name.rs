@@ -1,0 +1,437 @@
+//! Parses a name below `domain` by its syntax alone, without consulting the catalog.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::config::settings::Settings;
+use crate::wire::name::Name;
+
+/// The label that may follow a datacenter's name, as in Consul since 1.11.
+const DATACENTER_LABEL: &[u8] = b"dc";
+
+/// What a query name refers to. Label counts are from the start of the name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QueryName {
+    /// The zone itself.
+    Apex,
+    /// `ns.<zone>`, the name server in the SOA record.
+    NameServer,
+    /// A name that has no records, but exists because names below it do (RFC 8020).
+    EmptyNonTerminal,
+    /// A name that matches no known form.
+    Missing,
+    /// `<hex>.addr`.
+    Address(IpAddr),
+    /// `<node>.node`. The node name is the leading labels, joined with dots.
+    Node {
+        /// Number of labels before the keyword.
+        labels: usize,
+    },
+    /// `[<tag>.]<service>.service`, `_<service>._<tag>.service` (RFC 2782), and the other forms
+    /// that `lookup` accepts.
+    Service {
+        /// Number of labels before the keyword.
+        labels: usize,
+        /// The keyword was omitted, as in `_web._tcp.consul`, so only SRV records exist.
+        implied: bool,
+    },
+    /// `<name or id>.query` and `_<name>._<protocol>.query`: a prepared query.
+    PreparedQuery {
+        /// Number of labels before the keyword.
+        labels: usize,
+    },
+}
+
+/// A label that determines the meaning of the labels before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Keyword {
+    Service,
+    Node,
+    Address,
+    Query,
+    /// A form that herald does not support. No names exist below it.
+    Unsupported,
+    /// A label that starts with `_`, which implies a following `service`.
+    Implied,
+}
+
+/// The datacenter named by the labels after the keyword.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DatacenterMatch {
+    /// No datacenter is named. The local one is used, and a service may fail over.
+    Unspecified,
+    Local,
+    /// Another datacenter, which may not exist. [`datacenter_label`] returns its label.
+    Remote,
+}
+
+impl QueryName {
+    /// Parses `name`, whose labels from `zone_label` on are a catalog zone. Also returns the
+    /// datacenter to look in.
+    pub(crate) fn parse(
+        name: &Name,
+        zone_label: usize,
+        settings: &Settings,
+    ) -> (Self, DatacenterMatch) {
+        let (first, query_name) = match last_keyword(name, zone_label) {
+            None => return without_keyword(name, zone_label, settings),
+            Some((label @ 1.., Keyword::Address)) => {
+                return (
+                    parse_address_name(name, label, zone_label, settings),
+                    DatacenterMatch::Unspecified,
+                );
+            }
+            Some((_, Keyword::Unsupported)) => {
+                return (Self::Missing, DatacenterMatch::Unspecified);
+            }
+            Some((label, Keyword::Implied)) => (
+                label + 1,
+                Self::Service {
+                    labels: label + 1,
+                    implied: true,
+                },
+            ),
+            Some((0, _)) => (1, Self::EmptyNonTerminal),
+            Some((labels, Keyword::Node)) => (labels + 1, Self::Node { labels }),
+            Some((labels, Keyword::Query)) => (labels + 1, Self::PreparedQuery { labels }),
+            Some((labels, Keyword::Service)) => (
+                labels + 1,
+                Self::Service {
+                    labels,
+                    implied: false,
+                },
+            ),
+        };
+        query_name.with_datacenter(name, first, zone_label, settings)
+    }
+
+    /// Parses the labels between `first` and the zone: none, `<datacenter>` or `<datacenter>.dc`.
+    #[inline]
+    fn with_datacenter(
+        self,
+        name: &Name,
+        first: usize,
+        zone_label: usize,
+        settings: &Settings,
+    ) -> (Self, DatacenterMatch) {
+        match zone_label - first {
+            0 => return (self, DatacenterMatch::Unspecified),
+            1 => {}
+            2 if name.label(first + 1) == DATACENTER_LABEL => {}
+            _ => return (Self::Missing, DatacenterMatch::Unspecified),
+        }
+        if name.label(first) == settings.datacenter.as_str().as_bytes() {
+            (self, DatacenterMatch::Local)
+        } else {
+            (self, DatacenterMatch::Remote)
+        }
+    }
+
+    /// Returns whether the answer comes from the catalog. That of the apex does not, since its SOA
+    /// is always known.
+    pub(crate) fn needs_catalog(&self) -> bool {
+        match self {
+            Self::NameServer
+            | Self::Node { .. }
+            | Self::Service { .. }
+            | Self::PreparedQuery { .. } => true,
+            Self::Apex | Self::EmptyNonTerminal | Self::Missing | Self::Address(_) => false,
+        }
+    }
+}
+
+/// Why a name matches no known form, for `explain`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QueryNameError {
+    /// The labels after the keyword are not a known datacenter.
+    UnknownDatacenter,
+    /// `connect`, `ingress` and `virtual` are not supported.
+    Unsupported,
+    /// The label before `addr` is not an address.
+    InvalidAddress,
+    /// The zone appears twice in the name.
+    RepeatedZone,
+    /// The name contains no keyword.
+    NoKeyword,
+}
+
+impl QueryNameError {
+    /// Determines why `name` is [`QueryName::Missing`] or has an unknown datacenter.
+    pub(crate) fn diagnose(name: &Name, zone_label: usize, settings: &Settings) -> Self {
+        let Some((label, keyword)) = last_keyword(name, zone_label) else {
+            return if settings.repeats_zone(name, zone_label) {
+                Self::RepeatedZone
+            } else {
+                Self::NoKeyword
+            };
+        };
+        let first = label + 1;
+        if first < zone_label && settings.repeats_zone(name, zone_label) {
+            return Self::RepeatedZone;
+        }
+        match keyword {
+            Keyword::Address if label > 0 => Self::InvalidAddress,
+            Keyword::Unsupported => Self::Unsupported,
+            _ => Self::UnknownDatacenter,
+        }
+    }
+}
+
+/// Returns the datacenter label of a name that is [`DatacenterMatch::Remote`].
+pub(crate) fn datacenter_label(name: &Name, zone_label: usize) -> &[u8] {
+    let last = name.label(zone_label.saturating_sub(1));
+    match zone_label.checked_sub(2).map(|label| name.label(label)) {
+        // Directly after a keyword, `dc` is the name of a datacenter.
+        Some(before) if last == DATACENTER_LABEL && keyword(before).is_none() => before,
+        _ => last,
+    }
+}
+
+/// Finds the last keyword before the zone.
+fn last_keyword(name: &Name, zone_label: usize) -> Option<(usize, Keyword)> {
+    let mut labels = (0..zone_label).rev();
+    labels.find_map(|label| Some((label, keyword(name.label(label))?)))
+}
+
+fn keyword(label: &[u8]) -> Option<Keyword> {
+    match label {
+        b"service" => Some(Keyword::Service),
+        b"node" => Some(Keyword::Node),
+        b"addr" => Some(Keyword::Address),
+        b"query" => Some(Keyword::Query),
+        b"connect" | b"ingress" | b"virtual" => Some(Keyword::Unsupported),
+        [b'_', ..] => Some(Keyword::Implied),
+        _ => None,
+    }
+}
+
+/// Classifies a name without a keyword. Only the parents of other names exist. The rest must be
+/// NXDOMAIN: resolvers with a search list query `web.consul`, and musl ends its search at an empty
+/// NOERROR.
+fn without_keyword(
+    name: &Name,
+    zone_label: usize,
+    settings: &Settings,
+) -> (QueryName, DatacenterMatch) {
+    let query_name = match zone_label {
+        0 => QueryName::Apex,
+        1 if name.label(0) == b"ns" => QueryName::NameServer,
+        1 if name.label(0) == DATACENTER_LABEL => QueryName::EmptyNonTerminal,
+        _ if settings.is_above_zone(name) => QueryName::EmptyNonTerminal,
+        _ if settings.repeats_zone(name, zone_label) => QueryName::Missing,
+        _ => return QueryName::EmptyNonTerminal.with_datacenter(name, 0, zone_label, settings),
+    };
+    (query_name, DatacenterMatch::Unspecified)
+}
+
+/// Parses `<hex>.addr.<anything>`, ignoring what follows `addr`.
+fn parse_address_name(
+    name: &Name,
+    labels: usize,
+    zone_label: usize,
+    settings: &Settings,
+) -> QueryName {
+    if labels + 1 < zone_label && settings.repeats_zone(name, zone_label) {
+        return QueryName::Missing;
+    }
+    match labels {
+        1 => parse_hex_address(name.label(0)).map_or(QueryName::Missing, QueryName::Address),
+        _ => QueryName::Missing,
+    }
+}
+
+/// Parses 8 hex digits as an IPv4 address, or 32 as an IPv6 address.
+pub(crate) fn parse_hex_address(label: &[u8]) -> Option<IpAddr> {
+    let text = std::str::from_utf8(label).ok()?;
+    // `from_str_radix` alone would accept a leading `+`.
+    if !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    match text.len() {
+        8 => u32::from_str_radix(text, 16)
+            .ok()
+            .map(|bits| Ipv4Addr::from_bits(bits).into()),
+        32 => u128::from_str_radix(text, 16)
+            .ok()
+            .map(|bits| Ipv6Addr::from_bits(bits).into()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::options::Options;
+    use crate::wire::name::wire_from_text;
+
+    /// Parses `text` as if no other datacenter were known.
+    fn parse_local(text: &str) -> QueryName {
+        match parse_name(text) {
+            (_, DatacenterMatch::Remote) => QueryName::Missing,
+            (query_name, _) => query_name,
+        }
+    }
+
+    fn parse_name(text: &str) -> (QueryName, DatacenterMatch) {
+        let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
+        let settings = Settings::new(options).unwrap();
+        let mut name = Name::default();
+        name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+        QueryName::parse(&name, name.label_count() - 1, &settings)
+    }
+
+    fn service(labels: usize, implied: bool) -> QueryName {
+        QueryName::Service { labels, implied }
+    }
+
+    #[test]
+    fn last_keyword_decides() {
+        assert_eq!(parse_local("web.service.consul"), service(1, false));
+        assert_eq!(
+            parse_local("v1.0.WEB.Service.DC1.consul"),
+            service(3, false)
+        );
+        assert_eq!(parse_local("node.service.consul"), service(1, false));
+        assert_eq!(
+            parse_local("service.node.consul"),
+            QueryName::Node { labels: 1 }
+        );
+        assert_eq!(
+            parse_local("a.b.node.dc1.consul"),
+            QueryName::Node { labels: 2 }
+        );
+        assert_eq!(
+            parse_local("_q._tcp.query.dc1.consul"),
+            QueryName::PreparedQuery { labels: 2 }
+        );
+    }
+
+    #[test]
+    fn underscore_implies_service_keyword() {
+        assert_eq!(parse_local("_web._tcp.consul"), service(2, true));
+        assert_eq!(parse_local("_web._tcp.dc1.consul"), service(2, true));
+        assert_eq!(parse_local("_web._tcp.dc9.consul"), QueryName::Missing);
+        assert_eq!(parse_local("_web._tcp.service.consul"), service(2, false));
+    }
+
+    #[test]
+    fn label_before_zone_names_the_datacenter() {
+        assert_eq!(
+            parse_name("web.service.consul"),
+            (service(1, false), DatacenterMatch::Unspecified)
+        );
+        assert_eq!(
+            parse_name("web.service.DC1.consul"),
+            (service(1, false), DatacenterMatch::Local)
+        );
+        assert_eq!(
+            parse_name("web.service.dc2.consul"),
+            (service(1, false), DatacenterMatch::Remote)
+        );
+        assert_eq!(
+            parse_name("_web._tcp.dc2.consul"),
+            (service(2, true), DatacenterMatch::Remote)
+        );
+        assert_eq!(
+            parse_name("service.dc2.consul"),
+            (QueryName::EmptyNonTerminal, DatacenterMatch::Remote)
+        );
+        assert_eq!(
+            parse_name("web.service.a.dc1.consul"),
+            (QueryName::Missing, DatacenterMatch::Unspecified)
+        );
+    }
+
+    #[test]
+    fn dc_label_may_follow_the_datacenter() {
+        for (text, expected) in [
+            ("web.service.dc2.consul", "dc2"),
+            ("web.service.dc2.dc.consul", "dc2"),
+            ("web.service.dc.consul", "dc"),
+            ("web.service.dc.dc.consul", "dc"),
+            ("_web._tcp.dc.consul", "dc"),
+            ("dc2.dc.consul", "dc2"),
+        ] {
+            let mut name = Name::default();
+            name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+            assert_eq!(parse_name(text).1, DatacenterMatch::Remote, "{text}");
+            let label = datacenter_label(&name, name.label_count() - 1);
+            assert_eq!(label, expected.as_bytes(), "{text}");
+        }
+    }
+
+    #[test]
+    fn parents_of_answers_are_empty_non_terminals() {
+        for text in [
+            "service.consul",
+            "node.consul",
+            "query.consul",
+            "addr.consul",
+            "dc1.consul",
+            "service.dc1.consul",
+            "addr.dc1.consul",
+            "dc.consul",
+            "dc1.dc.consul",
+            "service.dc1.dc.consul",
+        ] {
+            assert_eq!(parse_local(text), QueryName::EmptyNonTerminal, "{text}");
+        }
+        assert_eq!(parse_local("consul"), QueryName::Apex);
+        assert_eq!(parse_local("ns.consul"), QueryName::NameServer);
+    }
+
+    #[test]
+    fn unsupported_forms_are_missing() {
+        for text in [
+            "web.connect.consul",
+            "web.ingress.consul",
+            "web.virtual.consul",
+            "consul.consul",
+            "web.service.consul.consul",
+        ] {
+            assert_eq!(parse_local(text), QueryName::Missing, "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_name_is_diagnosed() {
+        let error = |text: &str| {
+            let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
+            let settings = Settings::new(options).unwrap();
+            let mut name = Name::default();
+            name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+            assert_eq!(parse_local(text), QueryName::Missing, "{text}");
+            QueryNameError::diagnose(&name, name.label_count() - 1, &settings)
+        };
+        for (text, expected) in [
+            ("web.service.dc9.consul", QueryNameError::UnknownDatacenter),
+            ("_web._tcp.dc9.consul", QueryNameError::UnknownDatacenter),
+            ("web.connect.consul", QueryNameError::Unsupported),
+            ("q.query.dc9.consul", QueryNameError::UnknownDatacenter),
+            ("xyz.addr.consul", QueryNameError::InvalidAddress),
+            ("addr.dc9.consul", QueryNameError::UnknownDatacenter),
+            ("web.consul", QueryNameError::NoKeyword),
+            ("consul.consul", QueryNameError::RepeatedZone),
+            ("web.service.consul.consul", QueryNameError::RepeatedZone),
+        ] {
+            assert_eq!(error(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn addresses_have_8_or_32_digits() {
+        let v4 = QueryName::Address(IpAddr::from([10, 0, 0, 1]));
+        assert_eq!(parse_local("0A000001.addr.consul"), v4);
+        assert_eq!(parse_local("0a000001.addr.nowhere.at.all.consul"), v4);
+        assert_eq!(
+            parse_local("20010db8000000000000000000000001.addr.dc1.consul"),
+            QueryName::Address("2001:db8::1".parse().unwrap())
+        );
+        for text in ["0a00001", "0a0000012", "0a00000g", "+a000001", "x.0a000001"] {
+            assert_eq!(
+                parse_local(&format!("{text}.addr.consul")),
+                QueryName::Missing,
+                "{text}"
+            );
+        }
+    }
+}

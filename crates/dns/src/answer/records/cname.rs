@@ -1,0 +1,161 @@
+//! Follows CNAMEs within a worker's own catalog, without allocating (RFC 1034 §4.3.2).
+//!
+//! A chain stops at its first repeated name. A chain that cannot be finished here is recorded in
+//! [`WorkerState::pending_alias`], and `aliases` completes it on the slow path.
+
+use super::addresses::{AddressOutcome, RecordTarget, write_node_address, write_service_addresses};
+use super::zone;
+use crate::answer::instances::lookup;
+use crate::answer::instances::select::RecordKind;
+use crate::answer::query_name::{DatacenterMatch as Named, QueryName};
+use crate::answer::state::{Context, PendingAlias, WorkerState, matches_qtype};
+use crate::config::settings::{Zone, ZoneMatch};
+use crate::wire::compress::{NameParts, NameSpan};
+use crate::wire::encode::{Rcode, rtype};
+use crate::wire::message::{Message, Section};
+use crate::wire::name::Name;
+
+/// Maximum number of names looked up after the first alias.
+const MAX_DEPTH: usize = 3;
+
+/// Writes the records of the queried type that the name at `alias` resolves to. Returns whether any
+/// were omitted for lack of space.
+pub(crate) fn follow(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    message: &mut Message<'_>,
+    destination: RecordTarget<'_>,
+    alias: NameSpan,
+) -> bool {
+    if context.qtype == rtype::CNAME {
+        return false; // The query is for the CNAME itself (RFC 1034 §3.6.2).
+    }
+    // Move the scratch name out, so that it can be used while the worker state is borrowed mutably.
+    let mut name = std::mem::take(&mut state.alias_name);
+    let mut followed = [None; MAX_DEPTH];
+    let mut span = alias;
+    let (mut truncated, mut pending) = (false, Some(PendingAlias::Internal));
+    let start = message.mark();
+    for depth in 0..MAX_DEPTH {
+        let host = message.name_bytes(span);
+        let mut earlier = followed.iter().flatten();
+        let is_loop =
+            earlier.any(|span: &NameSpan| message.name_bytes(*span).eq_ignore_ascii_case(host));
+        if is_loop || message.is_question(host) || name.parse(host).is_none() {
+            pending = None;
+            break;
+        }
+        if let Some(step) = followed.get_mut(depth) {
+            *step = Some(span);
+        }
+        let zone = match context.settings.match_zone(&name) {
+            ZoneMatch::Catalog(zone) => zone,
+            ZoneMatch::External => {
+                pending = Some(PendingAlias::External);
+                break;
+            }
+            ZoneMatch::Reverse(_) | ZoneMatch::Static => break,
+        };
+        let destination = RecordTarget {
+            owner: NameParts::Existing(span),
+            ..destination
+        };
+        // Intermediate aliases do not count against the answer limit.
+        let context = Context {
+            max_answers: context.max_answers.saturating_add(depth + 1),
+            ..*context
+        };
+        let written = message.offset;
+        match resolve(&context, state, message, destination, &name, zone) {
+            None => break,
+            Some((AddressOutcome::Alias(next), _)) => span = next,
+            Some((
+                AddressOutcome::Done {
+                    truncated: is_truncated,
+                },
+                keyword,
+            )) => {
+                truncated = is_truncated;
+                if message.offset > written {
+                    pending = None;
+                } else if !is_truncated && matches!(context.qtype, rtype::A | rtype::AAAA) {
+                    // Stub resolvers query both address families, so NODATA must stay on the fast
+                    // path too.
+                    let owner = span.without_first(name.start(keyword));
+                    zone::write_negative(message, Rcode::NoError, NameParts::Existing(owner));
+                    pending = None;
+                }
+                break;
+            }
+        }
+    }
+    state.alias_name = name;
+    match destination.section {
+        // RFC 1034 §4.3.2: the CNAME itself answers ANY.
+        Section::Answer if context.qtype != rtype::ANY => state.pending_alias = pending,
+        // Drop an unresolved chain from the additional section. The client will query the target
+        // itself.
+        Section::Additional if pending.is_some() => message.rewind(start),
+        _ => {}
+    }
+    truncated
+}
+
+/// Writes the records of `name`, and also returns the label at which the owner of its SOA record
+/// starts. Returns `None`, having written nothing, unless this catalog is certain to answer the
+/// name.
+fn resolve(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    message: &mut Message<'_>,
+    destination: RecordTarget<'_>,
+    name: &Name,
+    zone: &Zone,
+) -> Option<(AddressOutcome, usize)> {
+    let settings = context.settings;
+    let zone_label = name.label_count() - zone.label_count;
+    let (subject, span) = QueryName::parse(name, zone_label, settings);
+    let is_answered_here = match span {
+        Named::Local => true,
+        Named::Unspecified => !settings.is_remote,
+        Named::Remote => false,
+    };
+    match subject {
+        QueryName::Address(ip) => {
+            let truncated = matches_qtype(context.qtype, ip)
+                && message
+                    .write_address(destination.section, destination.owner, destination.ttl, ip)
+                    .is_err();
+            Some((AddressOutcome::Done { truncated }, zone_label))
+        }
+        _ if !is_answered_here => None,
+        QueryName::NameServer => {
+            zone::write_server_addresses(
+                context,
+                state,
+                message,
+                destination.section,
+                destination.owner,
+            );
+            Some((AddressOutcome::Done { truncated: false }, zone_label))
+        }
+        QueryName::Node { labels } => {
+            let guard = state.node_by_labels(name.wire(0, labels)).ok()?;
+            let step = write_node_address(context, state, message, destination, guard.as_deref()?);
+            Some((step, labels))
+        }
+        QueryName::Service {
+            labels,
+            implied: false,
+        } => {
+            let step = lookup::resolve(context, state, name, labels, |state, found| {
+                // Without an eligible instance the name may fail over.
+                let is_served = found.candidates.count(context, state, RecordKind::Target) > 0;
+                is_served
+                    .then(|| write_service_addresses(context, state, message, destination, &found))
+            });
+            Some((step.ok()??, labels))
+        }
+        _ => None,
+    }
+}

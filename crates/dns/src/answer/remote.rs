@@ -1,0 +1,280 @@
+//! Answers from a remote datacenter: its own names, and local names that fail over to it.
+//!
+//! The code for local names does the work, using that datacenter's views and settings.
+
+use std::time::Duration;
+
+use herald_types::Datacenter;
+
+use super::{Exchange, STALE_AFTER};
+use crate::answer::query_name::{QueryName, datacenter_label};
+use crate::answer::state::{Outcome, WhenEmpty, WorkerState};
+use crate::config::settings::Zone;
+use crate::handler::Reply;
+use crate::upstream::remote_dc::{RemoteLookup, RemoteState, RemoteStates};
+use crate::upstream::{LeaderSync, LookupMiss, RemoteName, UpstreamResults};
+use crate::wire::edns::EdeCode;
+
+/// The result of trying one datacenter's views.
+enum Attempt {
+    /// The answer, or [`Reply::Slow`] if the slow path must continue.
+    Reply(Reply),
+    /// The service has no eligible instance there.
+    Empty,
+    /// The name is not in the views, and the datacenter does not respond.
+    Unreachable,
+}
+
+impl Exchange<'_> {
+    /// Answers a name that carries the label of another datacenter.
+    pub(super) fn answer_remote(
+        &self,
+        state: &mut WorkerState,
+        remotes: &mut RemoteStates,
+        buffer: &mut [u8],
+        zone: &Zone,
+        query_name: QueryName,
+    ) -> Reply {
+        let zone_label = self.name.label_count() - zone.label_count;
+        let label = datacenter_label(self.name, zone_label);
+        let needs_views = matches!(
+            query_name,
+            QueryName::Node { .. } | QueryName::Service { .. }
+        );
+        let remote = match remotes.find(label, self.settings, needs_views && self.results.is_some())
+        {
+            RemoteLookup::Found(remote) => Some(remote),
+            RemoteLookup::Unwatched => None,
+            // `web.consul` most likely comes from a search list. SERVFAIL would end the search and
+            // a timeout would delay it, so rely on the last known list while no server responds.
+            RemoteLookup::Unknown | RemoteLookup::NotListed
+                if query_name == QueryName::EmptyNonTerminal
+                    && state.datacenters.listing_failed() =>
+            {
+                return self.answer_local(state, buffer, zone, QueryName::Missing);
+            }
+            RemoteLookup::Unknown | RemoteLookup::NotListed => {
+                return self.answer_unknown_datacenter(state, buffer, zone);
+            }
+        };
+        match (query_name, remote) {
+            (QueryName::PreparedQuery { .. }, _) => {
+                let datacenter = str::from_utf8(label).ok().and_then(|it| it.parse().ok());
+                self.answer_prepared(state, buffer, zone, query_name, datacenter.as_ref())
+            }
+            _ if !needs_views => self.answer_local(state, buffer, zone, query_name),
+            (_, None) if self.results.is_none() => Reply::Slow,
+            (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
+            (_, Some(remote)) => {
+                match self.try_datacenter(state, remote, buffer, (zone, query_name), false) {
+                    Attempt::Reply(reply) => reply,
+                    _ => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
+                }
+            }
+        }
+    }
+
+    /// Answers a name whose datacenter is not in the list. That is NXDOMAIN, once the list is known
+    /// to be current.
+    #[cold]
+    fn answer_unknown_datacenter(
+        &self,
+        state: &mut WorkerState,
+        buffer: &mut [u8],
+        zone: &Zone,
+    ) -> Reply {
+        let is_list_current = if state.datacenters.is_partial() {
+            self.results.is_some_and(|results| results.has_datacenters)
+        } else {
+            self.freshness.is_loaded()
+        };
+        if is_list_current
+            || self
+                .settings
+                .repeats_zone(self.name, self.name.label_count() - zone.label_count)
+        {
+            return self.answer_local(state, buffer, zone, QueryName::Missing);
+        }
+        if state.datacenters.is_partial() {
+            state.miss = Some(LookupMiss::Datacenters);
+        } else if self.results.is_some() {
+            return self.fail(state, buffer, zone, EdeCode::NotReady);
+        }
+        Reply::Slow
+    }
+
+    /// Answers a prepared query of this datacenter or the `named` one. Generated names use the
+    /// datacenter that has the instances.
+    #[cold]
+    pub(super) fn answer_prepared(
+        &self,
+        state: &mut WorkerState,
+        buffer: &mut [u8],
+        zone: &Zone,
+        query_name: QueryName,
+        named: Option<&Datacenter>,
+    ) -> Reply {
+        let Some(results) = self.results else {
+            return Reply::Slow;
+        };
+        let answering = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
+        let Some(datacenter) = answering
+            .or(named)
+            .filter(|it| **it != self.settings.datacenter)
+        else {
+            return self.answer_local(state, buffer, zone, query_name);
+        };
+        let Some(settings) = &self.settings.for_datacenter(datacenter) else {
+            return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
+        };
+        Exchange { settings, ..*self }.answer_local(
+            state,
+            buffer,
+            settings.matching_zone(zone),
+            query_name,
+        )
+    }
+
+    /// Tries the failover datacenters in order, if the name was deferred. Stale views are used only
+    /// after all fresh ones.
+    #[cold]
+    pub(super) fn fail_over(
+        &self,
+        state: &mut WorkerState,
+        remotes: &mut RemoteStates,
+        buffer: &mut [u8],
+        zone: &Zone,
+        query_name: QueryName,
+    ) -> Reply {
+        let WhenEmpty::Deferred(Some(failover)) = std::mem::take(&mut state.when_empty) else {
+            return Reply::Slow;
+        };
+        let (mut is_unknown, mut has_stale) = (false, false);
+        let rounds = [false, true].into_iter();
+        for (allows_stale, datacenter) in
+            rounds.flat_map(|stale| failover.iter().map(move |it| (stale, it)))
+        {
+            let label = datacenter.as_str().as_bytes();
+            let attempt = match remotes.find(label, self.settings, self.results.is_some()) {
+                RemoteLookup::Found(remote)
+                    if !allows_stale && remote.watched.freshness.age() > STALE_AFTER =>
+                {
+                    has_stale = true;
+                    continue;
+                }
+                RemoteLookup::Found(remote) => {
+                    self.try_datacenter(state, remote, buffer, (zone, query_name), true)
+                }
+                RemoteLookup::Unknown => continue,
+                RemoteLookup::NotListed => {
+                    state.miss = Some(LookupMiss::Datacenters);
+                    return Reply::Slow;
+                }
+                RemoteLookup::Unwatched if self.results.is_none() => return Reply::Slow,
+                RemoteLookup::Unwatched => Attempt::Unreachable,
+            };
+            match attempt {
+                Attempt::Reply(reply) => {
+                    state.failed_over = (reply != Reply::Slow).then(|| datacenter.clone());
+                    return reply;
+                }
+                Attempt::Empty => {}
+                Attempt::Unreachable => is_unknown = true,
+            }
+        }
+        // An unreachable datacenter may have instances, so a negative answer could be wrong.
+        if is_unknown {
+            return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
+        }
+        state.stale = has_stale;
+        self.answer_local(state, buffer, zone, query_name)
+    }
+
+    /// Answers from the views of `remote`. Misses and the flags for metrics are copied to `state`.
+    #[inline]
+    fn try_datacenter(
+        &self,
+        state: &mut WorkerState,
+        remote: &mut RemoteState,
+        buffer: &mut [u8],
+        (zone, query_name): (&Zone, QueryName),
+        is_failover: bool,
+    ) -> Attempt {
+        let RemoteState {
+            watched,
+            settings,
+            state: remote_state,
+        } = remote;
+        let results = self
+            .results
+            .map(|results| results.for_datacenter(&watched.datacenter));
+        // Its views are unusable without its leader, and their SERVFAIL would end the failover.
+        if is_failover
+            && !settings.allow_stale
+            && results.is_some_and(|it| it.leader == LeaderSync::Unreachable)
+        {
+            return Attempt::Unreachable;
+        }
+        remote_state.start_query(
+            buffer.get(..self.received.length).unwrap_or_default(),
+            results,
+        );
+        remote_state.when_empty = if is_failover {
+            WhenEmpty::Defer
+        } else {
+            WhenEmpty::Deny
+        };
+        let exchange = Exchange {
+            settings,
+            freshness: &watched.freshness,
+            results,
+            ..*self
+        };
+        let reply = exchange.answer_local(
+            remote_state,
+            buffer,
+            settings.matching_zone(zone),
+            query_name,
+        );
+        let reply = exchange.check_misses(remote_state, buffer, reply);
+        if reply != Reply::Slow {
+            (state.stale, state.is_partial) = (remote_state.stale, remote_state.is_partial);
+            state.pending_alias = remote_state.pending_alias;
+            return Attempt::Reply(reply);
+        }
+        let has_failed = results.is_some_and(UpstreamResults::is_unreachable);
+        match remote_state.miss.take() {
+            Some(_) if has_failed || (is_failover && watched.is_unreachable()) => {
+                Attempt::Unreachable
+            }
+            Some(LookupMiss::Name { key, fresh }) => {
+                state.miss = Some(LookupMiss::Remote(RemoteName {
+                    datacenter: watched.datacenter.clone(),
+                    key,
+                    fresh,
+                    is_failover,
+                }));
+                Attempt::Reply(reply)
+            }
+            None if matches!(remote_state.when_empty, WhenEmpty::Deferred(_)) => Attempt::Empty,
+            _ => Attempt::Reply(reply),
+        }
+    }
+
+    /// Answers SERVFAIL. Whether the name exists is unknown, and resolvers would cache a false
+    /// NXDOMAIN.
+    fn fail(
+        &self,
+        state: &mut WorkerState,
+        buffer: &mut [u8],
+        zone: &Zone,
+        code: EdeCode,
+    ) -> Reply {
+        self.finish(
+            state,
+            &mut self.message(buffer, zone),
+            Outcome::failed(code),
+            Duration::ZERO,
+        )
+    }
+}

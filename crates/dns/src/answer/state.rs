@@ -1,0 +1,401 @@
+//! The state shared by the record writers: a worker's caches and scratch space ([`WorkerState`]), the
+//! parameters of one query ([`Context`]), and its result ([`Outcome`]).
+//!
+//! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that
+//! `answer` asks a server before it reports the name as missing.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use prometheus_client::metrics::counter::Counter;
+
+use herald_api::{AbsentNames, Presence, ViewKey};
+use herald_store::Reader;
+use herald_store::catalog::index::{NodeView, ServiceView};
+use herald_store::catalog::state::AddressOwner;
+use herald_types::{Datacenter, Failover};
+
+use super::cache::{SlotCache, View};
+use super::instances::random::Random;
+use super::instances::select::Scratch;
+use super::instances::tags::Exclusions;
+use super::partial_log::{LogThrottle, PartialAnswerLog};
+use crate::config::settings::Settings;
+use crate::upstream::remote_dc::Datacenters;
+use crate::upstream::{LookupMiss, UpstreamResults};
+use crate::wire::compress::NameSpan;
+use crate::wire::edns::EdeCode;
+use crate::wire::encode::{Rcode, rtype};
+use crate::wire::name::{DottedName, Name};
+
+/// A worker's caches and scratch space, and the state of its current query.
+#[derive(Debug)]
+pub(crate) struct WorkerState {
+    pub(crate) catalog: Reader,
+    pub(crate) services: SlotCache<ServiceView>,
+    nodes: SlotCache<NodeView>,
+    pub(crate) random: Random,
+    pub(crate) scratch: Scratch,
+    pub(crate) glue: Vec<Glue>,
+    pub(crate) dotted: DottedName,
+    /// The name being followed in an alias chain.
+    pub(crate) alias_name: Name,
+    /// The kind of target that the answer ends in, if the chain is unfinished.
+    pub(crate) pending_alias: Option<PendingAlias>,
+    /// Why no instance of the queried service is eligible.
+    pub(crate) exclusions: Exclusions,
+    /// Whether the answer is marked as stale.
+    pub(crate) stale: bool,
+    /// Whether the answer omits instances.
+    pub(crate) is_partial: bool,
+    /// How many instances it contains, if that can be reported to the client.
+    pub(crate) coverage: Option<Coverage>,
+    pub(crate) log_throttle: LogThrottle,
+    unencodable: Counter,
+    pub(crate) catalog_mode: CatalogMode,
+    /// The names that servers have resolved for this query.
+    resolved_names: Vec<(ViewKey, Presence)>,
+    /// The first thing that must be fetched from the upstream.
+    pub(crate) miss: Option<LookupMiss>,
+    /// Whether a name that a server confirmed was evicted from memory during this query.
+    pub(crate) lost_confirmed_name: bool,
+    /// A copy of the query, in case it is needed after the answer has overwritten it.
+    pub(crate) saved_query: Vec<u8>,
+    /// Names that are missing from a partial catalog because they do not exist.
+    pub(crate) negative_cache: Option<AbsentNames>,
+    /// Determines which names fail over.
+    pub(crate) datacenters: Datacenters,
+    pub(crate) when_empty: WhenEmpty,
+    /// The datacenter that answered instead of this one.
+    pub(crate) failed_over: Option<Datacenter>,
+}
+
+/// The kind of alias target that a worker could not resolve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PendingAlias {
+    /// A name in one of herald's zones.
+    Internal,
+    /// A name that only the recursors can resolve.
+    External,
+}
+
+/// What to do when a service has no eligible instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum WhenEmpty {
+    /// Send a negative answer.
+    #[default]
+    Deny,
+    /// Defer to other datacenters, if the service has a failover.
+    FailOver,
+    /// Defer to the next datacenter: this one is itself a failover target.
+    Defer,
+    /// The query was deferred, to these datacenters if the service has a failover.
+    Deferred(Option<Failover>),
+}
+
+/// How complete the in-memory catalog is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CatalogMode {
+    /// It holds everything that exists.
+    Complete,
+    /// It holds only the names that were queried before.
+    Partial,
+    /// It is too stale, except for the names in [`WorkerState::resolved_names`].
+    Outdated,
+}
+
+/// The settings and limits that apply to one query.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Context<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) qtype: u16,
+    pub(crate) client: ClientKind,
+    /// Maximum number of answer records for a service: `udp_answer_limit` for a UDP client without
+    /// EDNS.
+    pub(crate) max_answers: usize,
+    /// Maximum number of instances to scan, which names with several tags require.
+    pub(crate) max_scan: usize,
+}
+
+/// A client's transport and advertised answer size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub(crate) enum ClientKind {
+    /// TCP.
+    #[display("clients over TCP")]
+    Tcp,
+    /// UDP without an OPT record.
+    #[display("clients without EDNS")]
+    Plain,
+    /// UDP with this EDNS size.
+    #[display("clients that announce {_0} octets")]
+    Edns(u16),
+}
+
+/// How many of a service's instances an answer contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{answered} of {instances} instances")]
+pub(crate) struct Coverage {
+    pub(crate) answered: usize,
+    pub(crate) instances: usize,
+}
+
+/// The target of an SRV record, saved for the additional section.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Glue {
+    pub(crate) target: NameSpan,
+    /// The target's addresses, IPv4 first. Both are `None` if the target leads to another name.
+    pub(crate) addresses: [Option<IpAddr>; 2],
+    /// The instance's position in its subset.
+    pub(crate) position: usize,
+    /// The memory address of its node's view, which serves as the node's identity.
+    pub(crate) node: usize,
+    /// Whether the target is the name of that node.
+    pub(crate) is_node: bool,
+    /// Whether that node has metadata to send.
+    pub(crate) has_txt: bool,
+}
+
+/// The result of answering a query.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outcome {
+    pub(crate) rcode: Rcode,
+    pub(crate) truncated: bool,
+    /// The extended error. The text of [`EdeCode::Other`] comes from [`WorkerState::exclusions`].
+    pub(crate) error: Option<EdeCode>,
+}
+
+impl Outcome {
+    /// Returns NOERROR for the records that were written.
+    pub(crate) fn answered(truncated: bool) -> Self {
+        Self {
+            rcode: Rcode::NoError,
+            truncated,
+            error: None,
+        }
+    }
+
+    pub(crate) fn failed(code: EdeCode) -> Self {
+        Self {
+            rcode: Rcode::ServFail,
+            truncated: false,
+            error: Some(code),
+        }
+    }
+}
+
+impl WorkerState {
+    /// Creates the state with empty caches.
+    pub(crate) fn new(
+        catalog: Reader,
+        unencodable: Counter,
+        partial_log: Option<Arc<PartialAnswerLog>>,
+    ) -> Self {
+        let mut random = Random::new();
+        Self {
+            catalog_mode: if catalog.is_complete() {
+                CatalogMode::Complete
+            } else {
+                CatalogMode::Partial
+            },
+            resolved_names: Vec::new(),
+            miss: None,
+            lost_confirmed_name: false,
+            saved_query: Vec::new(),
+            negative_cache: None,
+            datacenters: Datacenters::default(),
+            when_empty: WhenEmpty::Deny,
+            failed_over: None,
+            catalog,
+            services: SlotCache::new(random.next_u64()),
+            nodes: SlotCache::new(random.next_u64()),
+            random,
+            scratch: Scratch::default(),
+            glue: Vec::new(),
+            dotted: DottedName::default(),
+            alias_name: Name::default(),
+            pending_alias: None,
+            exclusions: Exclusions::default(),
+            stale: false,
+            is_partial: false,
+            coverage: None,
+            log_throttle: LogThrottle::new(partial_log),
+            unencodable,
+        }
+    }
+
+    /// Looks up a service and its TTL by lowercased name. A label that contains a dot (`a\.b`)
+    /// never matches, because dots separate tags.
+    pub(crate) fn service(
+        &mut self,
+        folded: &[u8],
+        settings: &Settings,
+    ) -> Option<(View<ServiceView>, u32)> {
+        if folded.contains(&b'.') {
+            return None;
+        }
+        if self.catalog_mode == CatalogMode::Outdated
+            && !is_known(&self.resolved_names, |key| is_service(key, folded))
+        {
+            self.record_miss(parse(folded).map(ViewKey::Service));
+            return None;
+        }
+        let dns = self.catalog.dns();
+        let found = self.services.view(folded, || {
+            Some((dns.service(folded)?, settings.service_ttls.get(folded)))
+        });
+        if found.is_none() && self.catalog_mode != CatalogMode::Complete {
+            self.record_miss(parse(folded).map(ViewKey::Service));
+        }
+        found
+    }
+
+    /// Looks up a node by lowercased name.
+    pub(crate) fn node(&mut self, folded: &[u8]) -> Option<View<NodeView>> {
+        if self.catalog_mode == CatalogMode::Outdated
+            && !is_known(&self.resolved_names, |key| is_node(key, folded))
+        {
+            self.record_miss(parse(folded).map(ViewKey::Node));
+            return None;
+        }
+        let dns = self.catalog.dns();
+        let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
+        if found.is_none() && self.catalog_mode != CatalogMode::Complete {
+            self.record_miss(parse(folded).map(ViewKey::Node));
+        }
+        found.map(|(view, _)| view)
+    }
+
+    /// Looks up the node named by the labels in `wire`. The error is `true` if the name is a suffix
+    /// of a node name.
+    pub(crate) fn node_by_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, bool> {
+        let dns = self.catalog.dns();
+        let folded = self.dotted.join(wire).ok_or(false)?;
+        let usable = self.catalog_mode != CatalogMode::Outdated
+            || is_known(&self.resolved_names, |key| is_node(key, folded));
+        let found = if usable {
+            self.nodes.view(folded, || Some((dns.node(folded)?, 0)))
+        } else {
+            None
+        };
+        if let Some((view, _)) = found {
+            return Ok(view);
+        }
+        let is_suffix = dns.is_node_suffix(folded);
+        if self.catalog_mode != CatalogMode::Complete {
+            let key = parse(folded).map(ViewKey::Node);
+            self.record_miss(key);
+        }
+        Err(is_suffix)
+    }
+
+    /// Returns the node or service that owns an address.
+    pub(crate) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
+        let known = is_known(&self.resolved_names, |key| *key == ViewKey::Address(ip));
+        if self.catalog_mode == CatalogMode::Outdated && !known {
+            self.record_miss(Some(ViewKey::Address(ip)));
+            return None;
+        }
+        let owner = self.catalog.dns().owner_of(ip);
+        if owner.is_none() && self.catalog_mode != CatalogMode::Complete {
+            self.record_miss(Some(ViewKey::Address(ip)));
+        }
+        owner
+    }
+
+    /// Returns whether any instance has this tag. Always true with a partial catalog, since a name
+    /// that may exist must not be reported as missing.
+    pub(crate) fn is_tag(&self, folded: &[u8]) -> bool {
+        self.catalog_mode != CatalogMode::Complete || self.catalog.dns().is_tag(folded)
+    }
+
+    /// Records a name that is missing from a partial catalog. `None` stands for an invalid name,
+    /// which cannot exist.
+    #[cold]
+    fn record_miss(&mut self, key: Option<ViewKey>) {
+        let Some(key) = key else { return };
+        if self.catalog_mode == CatalogMode::Partial
+            && self
+                .negative_cache
+                .as_ref()
+                .is_some_and(|it| it.contains(&key))
+        {
+            return;
+        }
+        let mut known = self.resolved_names.iter();
+        match known.find(|(known, _)| *known == key) {
+            Some((_, Presence::Missing)) => {}
+            Some((_, Presence::Present)) => self.lost_confirmed_name = true,
+            None => {
+                let fresh = self.catalog_mode == CatalogMode::Outdated;
+                self.miss.get_or_insert(LookupMiss::Name { key, fresh });
+            }
+        }
+    }
+
+    /// Defers a service without eligible instances to another datacenter, if possible. Returns
+    /// whether it did.
+    #[cold]
+    pub(crate) fn try_defer(&mut self, service: &[u8]) -> bool {
+        let failover = match self.when_empty {
+            // The service may still have instances here that the upstream has yet to supply.
+            _ if self.miss.is_some() => return false,
+            WhenEmpty::Deny | WhenEmpty::Deferred(_) => return false,
+            WhenEmpty::Defer => None,
+            WhenEmpty::FailOver => match self.datacenters.failover(service) {
+                None => return false,
+                failover => failover,
+            },
+        };
+        self.when_empty = WhenEmpty::Deferred(failover);
+        true
+    }
+
+    /// Resets the per-query state. `known` holds the upstream results for the new query.
+    pub(crate) fn start_query(&mut self, query: &[u8], known: Option<&UpstreamResults>) {
+        self.miss = None;
+        self.lost_confirmed_name = false;
+        self.stale = false;
+        self.is_partial = false;
+        self.coverage = None;
+        self.pending_alias = None;
+        self.failed_over = None;
+        if self.catalog_mode != CatalogMode::Complete {
+            self.catalog_mode = CatalogMode::Partial;
+            self.saved_query.clear();
+            self.saved_query.extend_from_slice(query);
+            self.resolved_names.clear();
+            let names = known.into_iter().flat_map(|known| &known.names);
+            self.resolved_names.extend(names.cloned());
+        }
+    }
+
+    /// Counts a record that cannot be encoded.
+    pub(crate) fn count_unencodable(&self) {
+        self.unencodable.inc();
+    }
+}
+
+fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
+    std::str::from_utf8(folded).ok()?.parse().ok()
+}
+
+fn is_known(known: &[(ViewKey, Presence)], predicate: impl Fn(&ViewKey) -> bool) -> bool {
+    known.iter().any(|(key, _)| predicate(key))
+}
+
+fn is_service(key: &ViewKey, folded: &[u8]) -> bool {
+    matches!(key, ViewKey::Service(name) if name.as_str().as_bytes() == folded)
+}
+
+fn is_node(key: &ViewKey, folded: &[u8]) -> bool {
+    matches!(key, ViewKey::Node(name) if name.as_str().as_bytes() == folded)
+}
+
+/// Returns whether a query of type `qtype` is answered by `ip`.
+pub(crate) fn matches_qtype(qtype: u16, ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(_) => matches!(qtype, rtype::A | rtype::ANY),
+        IpAddr::V6(_) => matches!(qtype, rtype::AAAA | rtype::ANY),
+    }
+}

@@ -1,0 +1,110 @@
+//! Explains answers that come from a remote datacenter.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use itertools::Itertools as _;
+
+use herald_types::{Datacenter, Failover};
+
+use crate::answer::Sources;
+use crate::answer::instances::lookup;
+use crate::answer::query_name::{DatacenterMatch, QueryName, datacenter_label};
+use crate::config::settings::ZoneMatch;
+use crate::wire::encode::Rcode;
+use crate::wire::name::Name;
+
+/// Parses a catalog name, and also returns the label that may name a datacenter.
+fn parse_name<'n>(
+    sources: &Sources,
+    name: &'n Name,
+) -> Option<(QueryName, DatacenterMatch, &'n [u8])> {
+    let settings = sources.settings.load();
+    let ZoneMatch::Catalog(zone) = settings.match_zone(name) else {
+        return None;
+    };
+    let zone_label = name.label_count() - zone.label_count;
+    let (query_name, datacenter_match) = QueryName::parse(name, zone_label, &settings);
+    Some((
+        query_name,
+        datacenter_match,
+        datacenter_label(name, zone_label),
+    ))
+}
+
+/// Returns the sources of the remote datacenter that `replies` came from, or `None` if they are
+/// local.
+pub(super) fn remote_sources(
+    sources: &Sources,
+    name: &Name,
+    replies: &[Vec<u8>],
+    failed_over: Option<Datacenter>,
+) -> Option<Sources> {
+    let (query_name, datacenter_match, label) = parse_name(sources, name)?;
+    let is_answered = |reply: &Vec<u8>| {
+        reply
+            .get(3)
+            .is_some_and(|it| it & 0xf != Rcode::ServFail as u8)
+    };
+    let is_named =
+        datacenter_match == DatacenterMatch::Remote && sources.datacenters.contains(label);
+    let datacenter = match failed_over {
+        None if is_named && replies.iter().any(is_answered) => {
+            str::from_utf8(label).ok()?.parse().ok()?
+        }
+        other => other?,
+    };
+    let settings = sources.settings.load().for_datacenter(&datacenter)?;
+    let mut sources = Sources {
+        settings: Arc::new(ArcSwap::from_pointee(settings)),
+        ..sources.clone()
+    };
+    if matches!(
+        query_name,
+        QueryName::Node { .. } | QueryName::Service { .. }
+    ) {
+        let watched = sources
+            .datacenters
+            .watched(datacenter.as_str().as_bytes())?;
+        (sources.catalog, sources.freshness) =
+            (watched.catalog.clone(), Arc::clone(&watched.freshness));
+    }
+    Some(sources)
+}
+
+/// Describes where the name fails over to, if it has a failover.
+pub(super) fn failover_note(
+    sources: &Sources,
+    name: &Name,
+    answering: Option<&Datacenter>,
+) -> Option<String> {
+    let (QueryName::Service { labels, .. }, DatacenterMatch::Unspecified, _) =
+        parse_name(sources, name)?
+    else {
+        return None;
+    };
+    let failover = sources
+        .datacenters
+        .failover(lookup::split_service_name(name, labels).0)?;
+    let describe = |it: &Datacenter| {
+        if sources.datacenters.contains(it.as_str().as_bytes()) {
+            it.to_string()
+        } else {
+            format!("{it} (no other datacenter of this name is known)")
+        }
+    };
+    let rule = format!(
+        "meta {}: {}",
+        Failover::KEY,
+        failover.iter().map(describe).join(", ")
+    );
+    let local = &sources.settings.load().datacenter;
+    Some(match answering {
+        Some(other) => format!(
+            "the name has failed over to {other}, since no instance is eligible in {local} ({rule})"
+        ),
+        None => format!(
+            "the name fails over while no instance is eligible in {local} and one is elsewhere ({rule})"
+        ),
+    })
+}

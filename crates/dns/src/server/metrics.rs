@@ -1,0 +1,477 @@
+//! DNS metrics, laid out so that no two workers write to the same cache line.
+//!
+//! Each worker is the only writer of its own row. TCP and the slow path each have one shared row.
+//! The rows are summed when the metrics are read.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
+
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_base::metrics::Metrics;
+
+use super::socket::{self, DnsSocket};
+use crate::handler::{QuerySummary, Transport};
+use crate::wire::encode::rtype;
+
+/// Number of latency buckets. Bucket `n` counts up to 2^n µs, and the last one 1 s and more.
+const BUCKETS: usize = 21;
+
+/// Query types that are counted separately (RFC 1035 §3.2.2, RFC 3596 §2.1, RFC 2782). All others
+/// share one counter.
+const TYPES: [&str; 10] = [
+    "A", "AAAA", "SRV", "TXT", "ANY", "PTR", "SOA", "NS", "CNAME", "other",
+];
+
+/// Number of header RCODEs (RFC 6895 §2.3). Extended RCODEs are counted under their low four bits.
+const RCODES: usize = 16;
+
+/// A counter with a cheap increment for a single writer.
+#[derive(Debug, Default)]
+pub(crate) struct RowCounter(AtomicU64);
+
+/// The counters of one writer. Aligned so that no two rows share a cache line, or a pair of lines
+/// that the processor prefetches together.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(crate) struct MetricsRow {
+    /// Messages received.
+    pub(crate) received: RowCounter,
+    /// Queries shed because they had waited too long.
+    pub(crate) shed: RowCounter,
+    /// Messages that were responses or too short, and queries left unanswered because of a bug.
+    pub(crate) dropped: RowCounter,
+    /// Replies that the kernel failed to send.
+    pub(crate) send_errors: RowCounter,
+    /// Queries passed to the slow path.
+    pub(crate) slow: RowCounter,
+    /// Queries whose handler panicked. They also count as dropped.
+    pub(crate) panics: RowCounter,
+    /// Batches received.
+    pub(crate) batches: RowCounter,
+    /// Answers marked as stale.
+    pub(crate) stale: RowCounter,
+    /// Answers that omit instances.
+    pub(crate) partial: RowCounter,
+    /// Answers that failed over to another datacenter.
+    pub(crate) failed_over: RowCounter,
+    questions: [RowCounter; TYPES.len()],
+    answers: [RowCounter; RCODES],
+    latency_buckets: [RowCounter; BUCKETS],
+    nanoseconds: RowCounter,
+}
+
+/// All rows of one engine.
+#[derive(Debug)]
+pub(crate) struct DnsMetrics {
+    workers: Vec<MetricsRow>,
+    /// Datagrams answered by the slow path.
+    pub(crate) slow: MetricsRow,
+    /// TCP, both paths.
+    pub(crate) tcp: MetricsRow,
+    /// Currently open connections.
+    pub(crate) connections: Gauge<i64, AtomicI64>,
+    /// Connections closed immediately because a limit was reached.
+    pub(crate) tcp_rejected: Counter,
+    /// Accepts that failed.
+    pub(crate) accept_errors: Counter,
+    /// Queries rejected because the slow path was full.
+    pub(crate) slow_path_rejected: Counter,
+    /// Queries that timed out on the slow path.
+    pub(crate) slow_path_timeouts: Counter,
+    sockets: Vec<Arc<DnsSocket>>,
+}
+
+/// Totals of all datagrams so far, by outcome. `received` is the sum of `answered`, `shed`,
+/// `dropped`, `refused` and the queries still in the slow path. The sockets were sent `received` +
+/// `kernel_dropped` datagrams.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DatagramTotals {
+    /// Datagrams read.
+    pub received: u64,
+    /// Answers sent.
+    pub answered: u64,
+    /// Shed because they had waited too long.
+    pub shed: u64,
+    /// Not queries, or left unanswered because of a bug.
+    pub dropped: u64,
+    /// Answers that the kernel failed to send.
+    pub refused: u64,
+    /// Dropped by the kernel before this process could read them.
+    pub kernel_dropped: u64,
+    /// System calls that received datagrams.
+    pub batches: u64,
+}
+
+impl RowCounter {
+    /// Adds without a locked instruction. Only the counter's single writer may call this.
+    pub(crate) fn add(&self, amount: u64) {
+        let value = self.0.load(Ordering::Relaxed);
+        self.0.store(value.wrapping_add(amount), Ordering::Relaxed);
+    }
+
+    /// Adds atomically, for counters that several threads write.
+    pub(crate) fn add_shared(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl MetricsRow {
+    /// Records the query type and any special properties of the answer. `add` is [`RowCounter::add`] on
+    /// a worker's row, and [`RowCounter::add_shared`] otherwise.
+    pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&RowCounter, u64)) {
+        if let Some(count) = summary
+            .qtype
+            .and_then(|it| self.questions.get(type_index(it)))
+        {
+            add(count, 1);
+        }
+        if summary.stale {
+            add(&self.stale, 1);
+        }
+        if summary.partial {
+            add(&self.partial, 1);
+        }
+        if summary.failed_over {
+            add(&self.failed_over, 1);
+        }
+    }
+
+    /// Records an answer's RCODE and latency. `add` is as for [`MetricsRow::record_query`].
+    pub(crate) fn record_answer(
+        &self,
+        message: &[u8],
+        time: Duration,
+        add: impl Fn(&RowCounter, u64),
+    ) {
+        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        if let Some(count) = self.answers.get(rcode(message)) {
+            add(count, 1);
+        }
+        if let Some(count) = self.latency_buckets.get(bucket(nanoseconds)) {
+            add(count, 1);
+        }
+        add(&self.nanoseconds, nanoseconds);
+    }
+
+    fn answered(&self) -> u64 {
+        self.answers.iter().map(RowCounter::get).sum()
+    }
+}
+
+/// Returns the index of a query type in [`TYPES`].
+fn type_index(qtype: u16) -> usize {
+    match qtype {
+        rtype::A => 0,
+        rtype::AAAA => 1,
+        rtype::SRV => 2,
+        rtype::TXT => 3,
+        rtype::ANY => 4,
+        rtype::PTR => 5,
+        rtype::SOA => 6,
+        rtype::NS => 7,
+        rtype::CNAME => 8,
+        _ => 9,
+    }
+}
+
+fn rcode(message: &[u8]) -> usize {
+    message.get(3).map_or(0, |byte| usize::from(byte & 0x0f))
+}
+
+fn bucket(nanoseconds: u64) -> usize {
+    let micros = nanoseconds.div_ceil(1_000);
+    let bits = u64::BITS - micros.saturating_sub(1).leading_zeros();
+    usize::try_from(bits).unwrap_or(BUCKETS).min(BUCKETS - 1)
+}
+
+impl DnsMetrics {
+    /// Creates the counters for `workers` workers that read `sockets`, and registers them with
+    /// `metrics`.
+    pub(crate) fn new(
+        workers: usize,
+        sockets: Vec<Arc<DnsSocket>>,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
+        let register = |name, help| metrics.register(name, help, Counter::default());
+        let this = Arc::new(Self {
+            workers: std::iter::repeat_with(MetricsRow::default)
+                .take(workers)
+                .collect(),
+            slow: MetricsRow::default(),
+            tcp: MetricsRow::default(),
+            connections: metrics.register(
+                "dns_tcp_connections",
+                "Open TCP connections",
+                Gauge::default(),
+            ),
+            tcp_rejected: register("dns_tcp_turned_away", "Connections over the limit"),
+            accept_errors: register("dns_tcp_accept_errors", "Accepts that failed"),
+            slow_path_rejected: register(
+                "dns_slow_full",
+                "Queries rejected because the slow path was full",
+            ),
+            slow_path_timeouts: register(
+                "dns_slow_late",
+                "Queries that timed out on the slow path",
+            ),
+            sockets,
+        });
+        this.register_sums(metrics);
+        this
+    }
+
+    fn register_sums(self: &Arc<Self>, metrics: &Metrics) {
+        let register_sum = |name, help, kind| {
+            let counters = Arc::clone(self);
+            metrics.register(name, help, SumMetric { counters, kind });
+        };
+        let help = "Messages received";
+        register_sum("dns_queries", help, MetricKind::Sum(|row| &row.received));
+        let help = "Questions, by type";
+        register_sum("dns_questions", help, MetricKind::Questions);
+        let help = "Answers sent, by RCODE";
+        register_sum("dns_answers", help, MetricKind::Answers);
+        let help = "Answers that may be older than the leader's state";
+        register_sum("dns_stale_answers", help, MetricKind::Sum(|row| &row.stale));
+        let help = "Answers that omit instances";
+        register_sum(
+            "dns_partial_answers",
+            help,
+            MetricKind::Sum(|row| &row.partial),
+        );
+        let help = "Answers from another datacenter, for a name with dns-failover";
+        register_sum(
+            "dns_failover_answers",
+            help,
+            MetricKind::Sum(|row| &row.failed_over),
+        );
+        let help = "Queries shed because they had waited too long";
+        register_sum("dns_shed", help, MetricKind::Sum(|row| &row.shed));
+        let help = "Messages dropped because they are not queries";
+        register_sum("dns_dropped", help, MetricKind::Sum(|row| &row.dropped));
+        let help = "Answers that the kernel failed to send";
+        register_sum(
+            "dns_send_errors",
+            help,
+            MetricKind::Sum(|row| &row.send_errors),
+        );
+        let help = "Queries handed to the slow path";
+        register_sum("dns_slow", help, MetricKind::Sum(|row| &row.slow));
+        let help = "Queries dropped because answering them panicked: a bug";
+        register_sum("dns_panics", help, MetricKind::Sum(|row| &row.panics));
+        let help = "Datagrams the kernel dropped";
+        register_sum("dns_kernel_drops", help, MetricKind::KernelDrops);
+        let help = "Time from receive to send";
+        register_sum("dns_query_seconds", help, MetricKind::Latency);
+    }
+
+    /// Returns the row of one worker.
+    pub(crate) fn worker(&self, worker: usize) -> Option<&MetricsRow> {
+        self.workers.get(worker)
+    }
+
+    /// Returns the datagram totals by outcome.
+    pub(crate) fn totals(&self) -> DatagramTotals {
+        let sum = |pick: fn(&MetricsRow) -> &RowCounter| {
+            self.workers.iter().map(pick).map(RowCounter::get).sum()
+        };
+        let fast: u64 = self.workers.iter().map(MetricsRow::answered).sum();
+        let refused: u64 = sum(|row| &row.send_errors);
+        DatagramTotals {
+            received: sum(|row| &row.received),
+            answered: fast + self.slow.answered(),
+            shed: sum(|row| &row.shed),
+            dropped: sum(|row| &row.dropped),
+            refused: refused + self.slow.send_errors.get(),
+            kernel_dropped: socket::kernel_drops(&self.sockets),
+            batches: sum(|row| &row.batches),
+        }
+    }
+
+    fn sum(&self, transport: Transport, pick: impl Fn(&MetricsRow) -> u64) -> u64 {
+        match transport {
+            Transport::Udp => self.workers.iter().chain([&self.slow]).map(pick).sum(),
+            Transport::Tcp => pick(&self.tcp),
+        }
+    }
+}
+
+/// Selects which of the engine's metrics to encode.
+#[derive(Clone, Copy, Debug)]
+enum MetricKind {
+    /// One counter of each row, summed by transport.
+    Sum(fn(&MetricsRow) -> &RowCounter),
+    Questions,
+    Answers,
+    KernelDrops,
+    Latency,
+}
+
+/// A metric that sums the rows when it is scraped.
+#[derive(Clone, Debug)]
+struct SumMetric {
+    counters: Arc<DnsMetrics>,
+    kind: MetricKind,
+}
+
+impl SumMetric {
+    fn encode_sum(
+        &self,
+        mut encoder: MetricEncoder<'_>,
+        pick: fn(&MetricsRow) -> &RowCounter,
+    ) -> fmt::Result {
+        for transport in [Transport::Udp, Transport::Tcp] {
+            let labels = [("transport", transport.to_string())];
+            let value = self.counters.sum(transport, |row| pick(row).get());
+            encoder
+                .encode_family(&labels)?
+                .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
+        }
+        Ok(())
+    }
+
+    /// Encodes one counter per label value, skipping those that are zero.
+    fn encode_labeled<const N: usize>(
+        &self,
+        mut encoder: MetricEncoder<'_>,
+        label: &str,
+        names: impl Fn(usize) -> String,
+        pick: fn(&MetricsRow) -> &[RowCounter; N],
+    ) -> fmt::Result {
+        for transport in [Transport::Udp, Transport::Tcp] {
+            for kind in 0..N {
+                let count = |row: &MetricsRow| pick(row).get(kind).map_or(0, RowCounter::get);
+                let value = self.counters.sum(transport, count);
+                if value > 0 {
+                    let labels = [("transport", transport.to_string()), (label, names(kind))];
+                    encoder
+                        .encode_family(&labels)?
+                        .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
+    fn encode_latency(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for transport in [Transport::Udp, Transport::Tcp] {
+            let labels = [("transport", transport.to_string())];
+            let total = |pick: &dyn Fn(&MetricsRow) -> u64| self.counters.sum(transport, pick);
+            let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
+            let counts = (0..BUCKETS)
+                .map(|at| total(&|row| row.latency_buckets.get(at).map_or(0, RowCounter::get)));
+            let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
+            let seconds = total(&|row| row.nanoseconds.get()) as f64 / 1e9;
+            let count = buckets.iter().map(|(_, count)| count).sum();
+            encoder
+                .encode_family(&labels)?
+                .encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
+        }
+        Ok(())
+    }
+}
+
+impl EncodeMetric for SumMetric {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        match self.kind {
+            MetricKind::Questions => {
+                let name = |kind: usize| TYPES.get(kind).copied().unwrap_or_default().to_owned();
+                self.encode_labeled(encoder, "type", name, |row| &row.questions)
+            }
+            MetricKind::Answers => self.encode_labeled(
+                encoder,
+                "rcode",
+                |kind| kind.to_string(),
+                |row| &row.answers,
+            ),
+            MetricKind::Sum(pick) => self.encode_sum(encoder, pick),
+            MetricKind::Latency => self.encode_latency(encoder),
+            MetricKind::KernelDrops => {
+                let drops = socket::kernel_drops(&self.counters.sockets);
+                encoder.encode_counter::<NoLabelSet, u64, u64>(&drops, None)
+            }
+        }
+    }
+
+    fn metric_type(&self) -> MetricType {
+        match self.kind {
+            MetricKind::Latency => MetricType::Histogram,
+            _ => MetricType::Counter,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_are_summed_by_transport_and_rcode() {
+        let metrics = Metrics::new();
+        let counters = DnsMetrics::new(2, Vec::new(), &metrics);
+        let nxdomain = [0, 0, 0x80, 3];
+        for worker in 0..2 {
+            let row = counters.worker(worker).unwrap();
+            row.received.add(5);
+            row.record_answer(&nxdomain, Duration::from_micros(3), RowCounter::add);
+            row.record_query(
+                QuerySummary {
+                    qtype: Some(rtype::SRV),
+                    stale: true,
+                    partial: true,
+                    failed_over: true,
+                },
+                RowCounter::add,
+            );
+            row.record_query(
+                QuerySummary {
+                    qtype: Some(65_280),
+                    ..QuerySummary::default()
+                },
+                RowCounter::add,
+            );
+            row.record_query(QuerySummary::default(), RowCounter::add);
+        }
+        counters
+            .tcp
+            .record_answer(&nxdomain, Duration::from_secs(9), RowCounter::add_shared);
+        let text = metrics.to_openmetrics();
+        for line in [
+            "herald_dns_queries_total{transport=\"udp\"} 10",
+            "herald_dns_questions_total{transport=\"udp\",type=\"SRV\"} 2",
+            "herald_dns_questions_total{transport=\"udp\",type=\"other\"} 2",
+            "herald_dns_stale_answers_total{transport=\"udp\"} 2",
+            "herald_dns_partial_answers_total{transport=\"udp\"} 2",
+            "herald_dns_answers_total{transport=\"udp\",rcode=\"3\"} 2",
+            "herald_dns_answers_total{transport=\"tcp\",rcode=\"3\"} 1",
+            "herald_dns_query_seconds_bucket{le=\"0.000004\",transport=\"udp\"} 2",
+            "herald_dns_query_seconds_bucket{le=\"+Inf\",transport=\"tcp\"} 1",
+            "herald_dns_kernel_drops_total 0",
+        ] {
+            assert!(text.contains(line), "{line} is not in\n{text}");
+        }
+        assert_eq!(counters.totals().received, 10);
+        assert_eq!(counters.totals().answered, 2);
+    }
+
+    #[test]
+    fn bucket_holds_times_up_to_its_power_of_two() {
+        assert_eq!(bucket(0), 0);
+        assert_eq!(bucket(1_000), 0);
+        assert_eq!(bucket(1_001), 1);
+        assert_eq!(bucket(4_000), 2);
+        assert_eq!(bucket(4_001), 3);
+        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
+    }
+}

@@ -1,0 +1,435 @@
+//! The slow path: answers the queries that memory cannot, outside the worker threads.
+//!
+//! A worker passes on the query's bytes and where to send the answer. A bounded pool of tasks tries
+//! the static zones first, and then this agent's memory, once the `upstream` has supplied what was
+//! missing. This module enforces the limits and the deadline. Queries for the `recursors` and
+//! unfinished `aliases` have their own capacity and deadlines, so that a dead recursor does not
+//! delay other names.
+//!
+//! Until the initial state is loaded, queries for names wait here. Resolvers cache a SERVFAIL for 5
+//! to 60 s, and stub resolvers that get one may not try their next server, whereas a second of
+//! silence does no harm.
+//!
+//! **Invariant**: an accepted query gets a reply within its deadline, even if only SERVFAIL. A
+//! rejected query gets SERVFAIL immediately, or no reply if the initial state is not loaded yet.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::OptionFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_store as store;
+
+use super::aliases::AliasResolver;
+use super::config::SlowPathConfig;
+use super::handler_pool::MemorySource;
+use super::metrics::{DnsMetrics, RowCounter};
+use super::socket::{DnsSocket, LocalAddress};
+use crate::config::options::Options;
+use crate::config::settings::Settings;
+use crate::handler::{ReceivedQuery, Reply, Transport};
+use crate::recursors::Recursors;
+use crate::static_zones::StaticZones;
+use crate::transfer::Primary;
+use crate::upstream::freshness::Freshness;
+use crate::upstream::remote_dc::Datacenters;
+use crate::upstream::{Upstream, UpstreamResults, WAN_EXTRA_TIME};
+use crate::wire::edns::EdeCode;
+
+/// A handle to the slow path. Clones share the same pool.
+#[derive(Clone, Debug)]
+pub(crate) struct SlowPath {
+    jobs: mpsc::Sender<(Job, ReplyTarget)>,
+    capacity: SlowPathLimits,
+    pub(crate) sources: Arc<SlowPathSources>,
+    metrics: Arc<DnsMetrics>,
+}
+
+/// Permits for the queries that are queued or in progress.
+#[derive(Clone, Debug)]
+struct SlowPathLimits {
+    internal: Arc<Semaphore>,
+    recursors: Arc<Semaphore>,
+}
+
+impl SlowPathLimits {
+    fn try_acquire(&self, step: Reply) -> Option<OwnedSemaphorePermit> {
+        let semaphore = match step {
+            Reply::Forward | Reply::Alias { .. } => &self.recursors,
+            _ => &self.internal,
+        };
+        Arc::clone(semaphore).try_acquire_owned().ok()
+    }
+}
+
+/// Where to send an answer.
+#[derive(Debug)]
+pub(crate) enum ReplyTarget {
+    /// Through the socket that received the query, from the address that it was sent to.
+    Datagram(Arc<DnsSocket>, Option<LocalAddress>),
+    /// To the task that serves the TCP connection.
+    Connection(oneshot::Sender<Vec<u8>>),
+}
+
+/// A query in the slow path.
+#[derive(Debug)]
+struct Job {
+    step: Reply,
+    /// The query, or the answer so far.
+    message: Vec<u8>,
+    received: ReceivedQuery,
+    started: tokio::time::Instant,
+    /// Held until the query is answered, which bounds the pool.
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+/// The sources of the slow path's answers.
+#[derive(Clone, Debug)]
+pub struct SlowPathSources {
+    /// Zones loaded from files, which are tried first.
+    pub zones: StaticZones,
+    /// The recursors, for names outside all zones.
+    pub recursors: Recursors,
+    /// Answers secondary name servers.
+    pub primary: Primary,
+    /// The upstream, for data that is missing from memory.
+    pub upstream: Upstream,
+    /// The remote datacenters, for their names.
+    pub datacenters: Datacenters,
+    /// The current settings, which limit the answers from static zones.
+    pub settings: Arc<ArcSwap<Settings>>,
+    /// Signals when the initial state is loaded.
+    pub freshness: Arc<Freshness>,
+}
+
+impl SlowPathSources {
+    /// Performs a [`Reply::Forward`] or [`Reply::Alias`] step, and returns the complete answer.
+    pub async fn complete(
+        &self,
+        memory: &dyn MemorySource,
+        step: Reply,
+        message: &[u8],
+        received: &ReceivedQuery,
+    ) -> Option<Vec<u8>> {
+        let settings = self.settings.load_full();
+        let resolver = AliasResolver {
+            memory,
+            freshness: &self.freshness,
+            upstream: &self.upstream,
+            datacenters: &self.datacenters,
+            zones: &self.zones,
+            recursors: &self.recursors,
+            settings: &settings,
+            received,
+        };
+        // Boxed, so that the tasks of other queries stay small.
+        Box::pin(resolver.complete(step, message)).await
+    }
+
+    /// Passes a secondary's request to the primary, and returns the stream of response messages.
+    pub async fn transfer(
+        &self,
+        query: &[u8],
+        received: &ReceivedQuery,
+    ) -> mpsc::Receiver<Vec<u8>> {
+        self.primary
+            .answer(query, received, self.settings.load_full())
+            .await
+    }
+}
+
+impl From<StaticZones> for SlowPathSources {
+    /// Creates sources with only static zones, default settings and nothing to wait for.
+    fn from(zones: StaticZones) -> Self {
+        let name = "the datacenter and node names are valid";
+        let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
+        options.static_zones = zones.origins().to_vec();
+        let settings = Settings::new(options).expect("the defaults are valid");
+        Self {
+            zones,
+            recursors: Recursors::new(
+                SlowPathConfig::default().max_forwarded,
+                &Metrics::new(),
+                &Tasks::new(),
+            ),
+            primary: Primary::new(store::open_server().1, &Metrics::new()),
+            upstream: Upstream::Absent,
+            datacenters: Datacenters::default(),
+            settings: Arc::new(ArcSwap::from_pointee(settings)),
+            freshness: Arc::new(Freshness::fresh()),
+        }
+    }
+}
+
+/// The state shared by the pool's tasks.
+struct Pool {
+    sources: Arc<SlowPathSources>,
+    memory: Arc<dyn MemorySource>,
+    capacity: SlowPathLimits,
+    concurrency: Semaphore,
+    deadline: Duration,
+    stopping: CancellationToken,
+    metrics: Arc<DnsMetrics>,
+}
+
+impl SlowPath {
+    /// Starts the pool.
+    pub(crate) fn start(
+        limits: &SlowPathConfig,
+        sources: SlowPathSources,
+        memory: Arc<dyn MemorySource>,
+        metrics: Arc<DnsMetrics>,
+        tasks: &Tasks,
+    ) -> Self {
+        // Large enough for a job from every permit of both semaphores.
+        let (jobs, received) = mpsc::channel(2 * limits.max_queries.max(1));
+        let semaphore = || Arc::new(Semaphore::new(limits.max_queries));
+        let capacity = SlowPathLimits {
+            internal: semaphore(),
+            recursors: semaphore(),
+        };
+        let sources = Arc::new(sources);
+        let pool = Arc::new(Pool {
+            sources: Arc::clone(&sources),
+            memory,
+            capacity: capacity.clone(),
+            concurrency: Semaphore::new(limits.max_concurrent),
+            deadline: limits.deadline,
+            stopping: tasks.stopping(),
+            metrics: Arc::clone(&metrics),
+        });
+        tasks.spawn(dispatch(received, pool, tasks.clone()));
+        Self {
+            jobs,
+            capacity,
+            sources,
+            metrics,
+        }
+    }
+
+    /// Queues the message in `buffer` for its next `step` and returns 0. If the slow path is full,
+    /// writes SERVFAIL to `buffer` and returns its length. Before the initial state is loaded it
+    /// stays silent instead, so that the client retries.
+    pub(crate) fn submit(
+        &self,
+        step: Reply,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        reply_to: impl FnOnce() -> ReplyTarget,
+    ) -> usize {
+        let message = step.message(received, buffer);
+        let job = self.capacity.try_acquire(step).map(|permit| Job {
+            step,
+            message: message.to_vec(),
+            received: *received,
+            started: clock::now(),
+            permit: Some(permit),
+        });
+        if job.is_some_and(|job| self.jobs.try_send((job, reply_to())).is_ok()) {
+            return 0;
+        }
+        self.metrics.slow_path_rejected.inc();
+        match step {
+            Reply::Slow if !self.sources.freshness.is_loaded() => 0,
+            _ => write_servfail(buffer, received.length, step, EdeCode::NoReachableAuthority),
+        }
+    }
+}
+
+async fn dispatch(mut jobs: mpsc::Receiver<(Job, ReplyTarget)>, pool: Arc<Pool>, tasks: Tasks) {
+    while let Some((job, reply_to)) = jobs.recv().await {
+        // The permit that each job holds bounds the number of tasks.
+        tasks.spawn_draining(Arc::clone(&pool).run_job(job, reply_to));
+    }
+}
+
+impl Pool {
+    async fn run_job(self: Arc<Self>, mut job: Job, reply_to: ReplyTarget) {
+        if job.step == Reply::Slow {
+            let deadline = job.started + self.deadline + WAN_EXTRA_TIME;
+            let outcome = tokio::time::timeout_at(deadline, self.answer(&job)).await;
+            match outcome.unwrap_or(Err(EdeCode::NoReachableAuthority)) {
+                Ok((step, message)) => (job.step, job.message) = (step, message),
+                Err(code) => {
+                    self.metrics.slow_path_timeouts.inc();
+                    return self.send(&job, servfail(&job, code), reply_to);
+                }
+            }
+            if let Reply::Send(_) = job.step {
+                let answer = std::mem::take(&mut job.message);
+                return self.send(&job, answer, reply_to);
+            }
+            // The remaining step may wait for the recursors, so swap to one of their permits.
+            job.permit = self.capacity.try_acquire(job.step);
+        }
+        if job.step == Reply::Transfer {
+            let answer = self
+                .sources
+                .transfer(&job.message, &job.received)
+                .await
+                .recv()
+                .await;
+            let answer = answer.unwrap_or_else(|| servfail(&job, EdeCode::Other));
+            return self.send(&job, answer, reply_to);
+        }
+        let completed = self
+            .sources
+            .complete(&*self.memory, job.step, &job.message, &job.received);
+        // Without a permit the step is skipped, and the client gets SERVFAIL.
+        let completed = OptionFuture::from(job.permit.as_ref().map(|_| completed));
+        let answer = self.stopping.run_until_cancelled(completed).await;
+        let answer = answer.flatten().flatten();
+        let answer = answer.unwrap_or_else(|| servfail(&job, EdeCode::NoReachableAuthority));
+        self.send(&job, answer, reply_to);
+    }
+
+    fn send(&self, job: &Job, answer: Vec<u8>, reply_to: ReplyTarget) {
+        match reply_to {
+            // A closed connection needs no answer.
+            ReplyTarget::Connection(sender) => drop(sender.send(answer)),
+            ReplyTarget::Datagram(socket, local) => {
+                let row = &self.metrics.slow;
+                match socket.send(&answer, job.received.source, local) {
+                    Ok(_) => row.record_answer(
+                        &answer,
+                        clock::now() - job.started,
+                        RowCounter::add_shared,
+                    ),
+                    Err(_) => row.send_errors.add_shared(1),
+                }
+            }
+        }
+    }
+
+    /// Answers from the static zones or from memory, and returns the next step with its message.
+    async fn answer(&self, job: &Job) -> Result<(Reply, Vec<u8>), EdeCode> {
+        let from_zones = async {
+            let (_active, settings) = (
+                self.acquire_concurrency().await?,
+                self.sources.settings.load_full(),
+            );
+            Ok(self
+                .sources
+                .zones
+                .answer(&job.message, &job.received, &settings))
+        };
+        let from_zones = tokio::time::timeout_at(job.started + self.deadline, from_zones).await;
+        if let Some(next) = from_zones.map_err(|_| EdeCode::NoReachableAuthority)?? {
+            return Ok(next);
+        }
+        // Reserve a tenth of the time to answer from memory if the upstream times out.
+        let upstream_deadline = job.started + self.deadline * 9 / 10;
+        self.sources
+            .freshness
+            .wait_until_loaded(upstream_deadline)
+            .await;
+        let mut active = Some(self.acquire_concurrency().await?);
+        let attempt = |results: &UpstreamResults| {
+            let answer = self.memory.answer(&job.message, &job.received, results);
+            // Release the permit: a query that waits for the upstream must not hold up others.
+            active = None;
+            answer
+        };
+        let (step, message, outcome) = self
+            .sources
+            .upstream
+            .resolve(&self.sources.datacenters, upstream_deadline, attempt)
+            .await?;
+        let row = match job.received.transport {
+            Transport::Udp => &self.metrics.slow,
+            Transport::Tcp => &self.metrics.tcp,
+        };
+        row.stale.add_shared(u64::from(outcome.stale));
+        row.failed_over.add_shared(u64::from(outcome.failed_over));
+        Ok((step, message))
+    }
+
+    async fn acquire_concurrency(&self) -> Result<SemaphorePermit<'_>, EdeCode> {
+        let active = self.concurrency.acquire().await;
+        active.map_err(|_| EdeCode::NoReachableAuthority)
+    }
+}
+
+/// Builds a SERVFAIL with an extended error for the query of `job`.
+fn servfail(job: &Job, code: EdeCode) -> Vec<u8> {
+    let query = &job.message;
+    let mut answer = query.clone();
+    // Make space for the OPT record, which is longer than the shortest one in a query.
+    answer.resize(query.len() + 32, 0);
+    let size = write_servfail(&mut answer, query.len(), job.step, code);
+    answer.truncate(size);
+    answer
+}
+
+/// Overwrites the query or unfinished answer in `buffer[..length]` with SERVFAIL and an extended
+/// error, and returns the new length.
+fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) -> usize {
+    let query = buffer.get(..length).unwrap_or_default();
+    let question = question_end(query);
+    let edns = match step {
+        Reply::Alias { has_edns, .. } => has_edns,
+        _ => question.is_some_and(|end| has_opt(query, end)),
+    };
+    let end = question.unwrap_or(12);
+    let [_, _, flags, rcode, counts @ ..] = buffer else {
+        return 0;
+    };
+    // The opcode and RD are echoed; QR is set (RFC 1035 §4.1.1). CD is echoed, RCODE is 2.
+    *flags = (*flags & 0x79) | 0x80;
+    let recursion_available = match step {
+        Reply::Forward => 0x80,
+        Reply::Alias { .. } => *rcode & 0x80,
+        _ => 0,
+    };
+    *rcode = recursion_available | (*rcode & 0x10) | 2;
+    let opt: [u8; 17] = {
+        let [high, low] = (code as u16).to_be_bytes();
+        // Root, type 41, 1,232 octets, no flags, one option of two octets (RFC 6891 §6.1.2,
+        // RFC 8914 §2).
+        [
+            0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
+        ]
+    };
+    let questions = u8::from(question.is_some());
+    let header = [0, questions, 0, 0, 0, 0, 0, u8::from(edns)];
+    for (byte, value) in counts.iter_mut().zip(header) {
+        *byte = value;
+    }
+    match buffer.get_mut(end..end + opt.len()) {
+        Some(permit) if edns => {
+            permit.copy_from_slice(&opt);
+            end + opt.len()
+        }
+        _ => end,
+    }
+}
+
+/// Returns the offset at which the single question ends, or `None` if the query is malformed.
+fn question_end(query: &[u8]) -> Option<usize> {
+    if query.get(4..6)? != [0, 1] {
+        return None;
+    }
+    let mut offset = 12;
+    loop {
+        match usize::from(*query.get(offset)?) {
+            0 => break,
+            label @ 1..=63 => offset += 1 + label,
+            _ => return None,
+        }
+    }
+    let end = offset + 5;
+    (end <= query.len()).then_some(end)
+}
+
+/// Returns whether the only record after the question is an OPT record.
+fn has_opt(query: &[u8], question_end: usize) -> bool {
+    let counts = query.get(6..12);
+    let record = query.get(question_end..question_end + 3);
+    counts == Some(&[0, 0, 0, 0, 0, 1]) && record == Some(&[0, 0, 41])
+}

@@ -1,0 +1,314 @@
+//! Load shedding: decides which queries to drop under overload, so that the rest are answered
+//! promptly.
+//!
+//! A queue absorbs bursts, but one that never empties delays every query. A single late query does
+//! not prove overload, because the process may just have been waiting for a CPU. Its client is
+//! still waiting, so it is answered. The queue is *standing* if, for a whole deadline, it was never
+//! empty and the shortest wait exceeded the target. From then on, queries older than the target are
+//! shed, and the kernel's receive buffer is shrunk to what can be answered in half the target: a
+//! query that the kernel drops costs this thread nothing, while a queued one costs a receive. Once
+//! the queue is seen empty, shedding stops and the buffer grows back step by step.
+//!
+//! This module is pure: the time is passed in with each batch. It is wall-clock time, the only kind
+//! that the kernel stamps datagrams with. A clock jump costs at most one wrong window.
+
+use std::time::Duration;
+
+/// Minimum size of the receive buffer, as the kernel accounts for it: about 300 small queries.
+const MIN_BUFFER_BYTES: usize = 128 * 1024;
+
+/// Measurement windows per deadline while the buffer is shrunk.
+const WINDOWS_PER_DEADLINE: u32 = 4;
+
+/// The load shedding state of one socket.
+#[derive(Debug)]
+pub(crate) struct LoadShedder {
+    deadline: Duration,
+    target: Duration,
+    max_buffer_bytes: usize,
+    buffer_bytes: usize,
+    /// Whether the queue was never empty for a whole window, and its queries waited too long.
+    is_standing: bool,
+    /// When the last batch was read.
+    last_read: Duration,
+    window: Window,
+}
+
+/// The waiting times of the batches since `start`.
+#[derive(Debug)]
+struct Window {
+    start: Duration,
+    batches: u32,
+    sum: Duration,
+    min_wait: Duration,
+    /// Whether a batch emptied the queue.
+    emptied: bool,
+}
+
+/// The decision about one batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ShedDecision {
+    /// Queries that have waited longer than this are shed. With `None`, none are.
+    pub(crate) max_wait: Option<Duration>,
+    /// The new size of the kernel's receive buffer, if it changes.
+    pub(crate) resize: Option<usize>,
+}
+
+impl LoadShedder {
+    /// Creates a shedder for a buffer of `max_bytes`. Once the queue has been standing for
+    /// `deadline`, no query waits longer than `target`.
+    pub(crate) fn new(deadline: Duration, target: Duration, max_bytes: usize) -> Self {
+        Self {
+            deadline,
+            target: target.min(deadline),
+            max_buffer_bytes: max_bytes,
+            buffer_bytes: max_bytes,
+            is_standing: false,
+            last_read: Duration::ZERO,
+            window: Window::new(Duration::ZERO),
+        }
+    }
+
+    /// Records a batch read at `now` (time since the epoch) whose oldest query waited `wait`, and
+    /// decides what to shed.
+    pub(crate) fn observe(&mut self, now: Duration, wait: Duration) -> ShedDecision {
+        let resize = self
+            .roll_window(now)
+            .filter(|bytes| *bytes != self.buffer_bytes);
+        if let Some(bytes) = resize {
+            self.buffer_bytes = bytes;
+        }
+        let received = now.saturating_sub(wait);
+        // Queries arrive in order. If the oldest arrived after the previous batch was read, that
+        // batch emptied the queue.
+        if received >= self.last_read {
+            self.is_standing = false;
+            self.window.emptied = true;
+        }
+        self.last_read = now;
+        // Queries that were queued before the buffer shrank say nothing about its current size.
+        if !self.is_shrunk() || received >= self.window.start {
+            self.window.record(wait);
+        }
+        let max_wait = self.is_standing.then_some(self.target);
+        ShedDecision { max_wait, resize }
+    }
+
+    fn is_shrunk(&self) -> bool {
+        self.buffer_bytes < self.max_buffer_bytes
+    }
+
+    /// Closes the window if its time is up, and returns the buffer size that follows from it.
+    fn roll_window(&mut self, now: Duration) -> Option<usize> {
+        let length = if self.is_shrunk() {
+            self.deadline / WINDOWS_PER_DEADLINE
+        } else {
+            self.deadline
+        };
+        let elapsed = now.checked_sub(self.window.start);
+        if elapsed.is_some_and(|elapsed| elapsed < length) {
+            return None;
+        }
+        let window = std::mem::replace(&mut self.window, Window::new(now));
+        match elapsed {
+            None => return None, // the clock was set back
+            Some(elapsed) if elapsed > 2 * self.deadline => {
+                // The process was idle or stopped, so the old measurements no longer apply.
+                self.is_standing = false;
+                return Some(self.max_buffer_bytes);
+            }
+            Some(_) => {}
+        }
+        let wait = window.sum.checked_div(window.batches)?;
+        self.is_standing = !window.emptied && (self.is_shrunk() || window.min_wait > self.target);
+        match (self.is_standing, self.is_shrunk()) {
+            (true, true) => Some(self.adjust(wait)),
+            (true, false) => Some(self.shrink(wait)),
+            (false, _) => Some(self.grow()),
+        }
+    }
+
+    /// Returns the next size of a shrunk buffer in which queries waited `wait` on average.
+    fn adjust(&self, wait: Duration) -> usize {
+        if wait > self.target * 3 / 4 {
+            self.shrink(wait)
+        } else if wait < self.target / 4 {
+            self.grow()
+        } else {
+            self.buffer_bytes
+        }
+    }
+
+    /// Returns twice the current size, up to the maximum.
+    fn grow(&self) -> usize {
+        self.buffer_bytes
+            .saturating_mul(2)
+            .min(self.max_buffer_bytes)
+    }
+
+    /// Returns the size at which a query would wait half the target, given that it waits `wait`
+    /// now. Waiting time is proportional to the buffer size.
+    fn shrink(&self, wait: Duration) -> usize {
+        let wanted =
+            u128::try_from(self.buffer_bytes).unwrap_or(u128::MAX) * self.target.as_nanos();
+        let bytes = wanted / (2 * wait.as_nanos()).max(1);
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        bytes.clamp(MIN_BUFFER_BYTES.min(self.buffer_bytes), self.buffer_bytes)
+    }
+}
+
+impl Window {
+    fn new(start: Duration) -> Self {
+        Self {
+            start,
+            batches: 0,
+            sum: Duration::ZERO,
+            min_wait: Duration::MAX,
+            emptied: false,
+        }
+    }
+
+    fn record(&mut self, wait: Duration) {
+        self.batches += 1;
+        self.sum = self.sum.saturating_add(wait);
+        self.min_wait = self.min_wait.min(wait);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEADLINE: Duration = Duration::from_millis(100);
+    const TARGET: Duration = Duration::from_millis(5);
+    const FULL: usize = 4 << 20;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_secs(1_000) + Duration::from_millis(millis)
+    }
+
+    /// Feeds one batch per millisecond in `times`. `wait` maps the buffer size to the oldest
+    /// query's wait.
+    fn run(
+        queue: &mut LoadShedder,
+        times: std::ops::Range<u64>,
+        wait: impl Fn(usize) -> Duration,
+    ) -> ShedDecision {
+        let mut last = None;
+        for time in times {
+            let waited = wait(queue.buffer_bytes);
+            last = Some(queue.observe(ms(time), waited));
+        }
+        last.unwrap()
+    }
+
+    fn queue() -> LoadShedder {
+        LoadShedder::new(DEADLINE, TARGET, FULL)
+    }
+
+    /// Models a server that takes 80 ms to drain a full buffer.
+    fn standing(bytes: usize) -> Duration {
+        let (bytes, full) = (u32::try_from(bytes).unwrap(), u32::try_from(FULL).unwrap());
+        Duration::from_millis(80) * (bytes / 4_096) / (full / 4_096)
+    }
+
+    /// Answer everything and leave the buffer size unchanged.
+    const ANSWER_ALL: ShedDecision = ShedDecision {
+        max_wait: None,
+        resize: None,
+    };
+
+    #[test]
+    fn burst_that_drains_is_fully_answered() {
+        let mut queue = queue();
+        run(&mut queue, 0..200, |_| Duration::from_micros(10));
+        let decision = run(&mut queue, 200..290, |_| Duration::from_millis(60));
+        assert_eq!(decision, ANSWER_ALL);
+        let decision = run(&mut queue, 290..400, |_| Duration::from_micros(10));
+        assert_eq!(decision, ANSWER_ALL);
+    }
+
+    #[test]
+    fn late_queries_without_standing_queue_are_answered() {
+        // As in a container that may run for 10 ms of every 100 ms.
+        let mut queue = queue();
+        for round in 1..100 {
+            assert_eq!(
+                queue.observe(ms(round * 100), Duration::from_millis(90)),
+                ANSWER_ALL
+            );
+        }
+        // The same holds if more queries are waiting than fit in one batch.
+        for round in 100..200 {
+            for batch in 0..5 {
+                let waited = Duration::from_millis(90 - 10 * batch);
+                assert_eq!(queue.observe(ms(round * 100 + batch), waited), ANSWER_ALL);
+            }
+        }
+    }
+
+    #[test]
+    fn late_query_after_overload_is_answered() {
+        let mut queue = queue();
+        let decision = run(&mut queue, 0..1_000, standing);
+        assert_eq!(decision.max_wait, Some(TARGET));
+        let decision = queue.observe(ms(1_060), Duration::from_millis(50));
+        assert_eq!(decision.max_wait, None);
+    }
+
+    #[test]
+    fn standing_queue_shrinks_below_target() {
+        let mut queue = queue();
+        let decision = run(&mut queue, 0..250, standing);
+        assert_eq!(decision.max_wait, Some(TARGET));
+        assert!(
+            standing(queue.buffer_bytes) <= TARGET / 2,
+            "{}",
+            queue.buffer_bytes
+        );
+        // It settles there.
+        let settled = queue.buffer_bytes;
+        run(&mut queue, 250..5_000, standing);
+        assert_eq!(queue.buffer_bytes, settled);
+    }
+
+    #[test]
+    fn buffer_recovers_within_a_second_after_overload() {
+        let mut queue = queue();
+        run(&mut queue, 0..1_000, standing);
+        let decision = run(&mut queue, 1_000..2_000, |_| Duration::from_micros(50));
+        assert_eq!(queue.buffer_bytes, FULL);
+        assert_eq!(decision, ANSWER_ALL);
+    }
+
+    #[test]
+    fn pause_or_clock_jump_neither_sheds_nor_shrinks() {
+        let mut queue = queue();
+        run(&mut queue, 0..150, |_| Duration::from_micros(10));
+        // Stopped for half a second: everything queued is old, but it drains.
+        assert_eq!(
+            queue.observe(ms(650), Duration::from_millis(499)),
+            ANSWER_ALL
+        );
+        let decision = run(&mut queue, 651..740, |_| Duration::from_millis(400));
+        assert_eq!(decision, ANSWER_ALL);
+        let back = queue.observe(Duration::from_secs(1), Duration::ZERO);
+        assert_eq!(back, ANSWER_ALL);
+    }
+
+    #[test]
+    fn idle_period_restores_full_buffer() {
+        let mut queue = queue();
+        run(&mut queue, 0..1_000, standing);
+        assert!(queue.buffer_bytes < FULL);
+        queue.observe(ms(1_500), Duration::from_micros(10));
+        assert_eq!(queue.buffer_bytes, FULL);
+    }
+
+    #[test]
+    fn outlier_never_shrinks_buffer_below_minimum() {
+        let mut queue = queue();
+        run(&mut queue, 0..10_000, |_| Duration::from_secs(3_600));
+        assert_eq!(queue.buffer_bytes, MIN_BUFFER_BYTES);
+    }
+}

@@ -1,0 +1,102 @@
+//! Tests answers for instances on nodes that are marked unreachable.
+
+use herald_store::catalog::Operation;
+use herald_types::{Address, Status};
+
+use super::fixture::{Fixture, new_query, tags};
+
+fn set_unreachable(fixture: &mut Fixture, node: &str, is_unreachable: bool) {
+    fixture.apply(vec![Operation::SetUnreachable(
+        node.parse().unwrap(),
+        is_unreachable,
+    )]);
+}
+
+/// Returns the number of answer records.
+fn answer_count(fixture: &mut Fixture, name: &str, qtype: &str) -> usize {
+    let answer = fixture.send(&new_query(&format!("{name}.service.consul"), qtype));
+    answer.answers().len()
+}
+
+/// Registers `web` on n1 (IPv4), n2 (IPv4) and n3 (IPv6).
+fn three_instances() -> Fixture {
+    let mut fixture = Fixture::new();
+    for (node, address) in [
+        ("n1", "10.0.0.1"),
+        ("n2", "10.0.0.2"),
+        ("n3", "2001:db8::3"),
+    ] {
+        fixture.node(node, address);
+        fixture.instance(node, &format!("web-{node}"), |service| {
+            service.tags = tags(&["all", node]);
+        });
+    }
+    fixture
+}
+
+#[test]
+fn unreachable_instances_are_answered_only_as_a_last_resort() {
+    let mut fixture = three_instances();
+    set_unreachable(&mut fixture, "n1", true);
+    assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
+    assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
+    // These names match only the unreachable instance.
+    assert_eq!(answer_count(&mut fixture, "n1.web", "A"), 1);
+    assert_eq!(answer_count(&mut fixture, "all.n1.web", "A"), 1);
+    set_unreachable(&mut fixture, "n2", true);
+    set_unreachable(&mut fixture, "n3", true);
+    assert_eq!(answer_count(&mut fixture, "web", "SRV"), 3);
+    set_unreachable(&mut fixture, "n1", false);
+    assert_eq!(answer_count(&mut fixture, "web", "SRV"), 1);
+    fixture.remove("n1", "web-n1");
+    assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
+}
+
+#[test]
+fn unreachable_instances_are_answered_if_others_lack_the_family() {
+    let mut fixture = three_instances();
+    set_unreachable(&mut fixture, "n3", true);
+    assert_eq!(answer_count(&mut fixture, "web", "AAAA"), 1);
+    assert_eq!(answer_count(&mut fixture, "web", "A"), 2);
+    // A reachable host name wins once no other reachable instance has an address.
+    fixture.instance("n1", "web-host", |service| {
+        service.address = Address::from_text("h.example");
+    });
+    let records = |fixture: &mut Fixture| {
+        fixture
+            .send(&new_query("web.service.consul", "AAAA"))
+            .answers()
+    };
+    assert!(records(&mut fixture)[0].contains("AAAA"));
+    fixture.remove("n1", "web-n1").remove("n2", "web-n2");
+    assert!(records(&mut fixture)[0].contains("CNAME"));
+}
+
+#[test]
+fn unreachable_instances_are_answered_if_only_passing_excludes_the_others() {
+    let mut fixture = three_instances();
+    set_unreachable(&mut fixture, "n1", true);
+    for node in ["n2", "n3"] {
+        fixture.check(node, "disk", None, Status::Warning);
+    }
+    assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
+    fixture.reload(|options| options.only_passing = true);
+    assert_eq!(answer_count(&mut fixture, "web", "SRV"), 1);
+}
+
+#[test]
+fn unreachable_host_name_gives_no_cname_beside_reachable_addresses() {
+    let mut fixture = three_instances();
+    fixture
+        .remove("n3", "web-n3")
+        .instance("n2", "web-n2", |service| {
+            service.address = Address::from_text("h.example");
+        });
+    set_unreachable(&mut fixture, "n2", true);
+    assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
+    assert!(
+        fixture
+            .send(&new_query("web.service.consul", "AAAA"))
+            .is_nodata()
+    );
+}

@@ -1,0 +1,118 @@
+//! The task that prefetches views for failovers, and stops the views of unused datacenters.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, future, stream};
+use itertools::Itertools as _;
+
+use herald_api::ViewKey;
+use herald_base::clock;
+use herald_store::catalog::Catalog;
+use herald_types::{Datacenter, Failover, ServiceName};
+
+use super::{Datacenters, LIST_TTL, WatchedDatacenter};
+
+/// Delay between two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for the reads of one round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a client agent refreshes the list of datacenters while it uses them.
+const LIST_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after which a datacenter without views is no longer watched.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of views per datacenter that are prefetched for failovers. The rest of its 1,000
+/// are for its own names.
+const MAX_PREFETCHED: usize = 800;
+/// Maximum number of those views that are read concurrently.
+const MAX_CONCURRENT_READS: usize = 8;
+
+/// Runs until it is dropped, and sleeps while there is no remote datacenter.
+pub(super) async fn run(datacenters: Datacenters) {
+    let Some(backend) = datacenters.0.backend.get() else {
+        return;
+    };
+    loop {
+        let (failovers, list) = (backend.failovers.all(), datacenters.0.list.load_full());
+        let is_used = list.watched().next().is_some() || !failovers.is_empty();
+        let has_work = if datacenters.is_partial() {
+            // A client agent may hold a service before it learns that the name fails over.
+            is_used || datacenters.listing_failed() || backend.catalog.catalog().service_count() > 1
+        } else {
+            list.known.iter().flatten().next().is_some()
+        };
+        if !has_work {
+            datacenters.0.wake.notified().await;
+            continue;
+        }
+        let deadline = clock::now() + ROUND_TIMEOUT;
+        if datacenters.listing_failed() {
+            datacenters.refresh(LIST_TTL, deadline).await;
+        } else if datacenters.is_partial() && is_used {
+            datacenters.refresh(LIST_INTERVAL, deadline).await;
+        }
+        let prefetch = async |(datacenter, services): (Datacenter, Vec<ServiceName>)| {
+            let (datacenters, datacenter) = (&datacenters, &datacenter);
+            let services = stream::iter(services.into_iter().take(MAX_PREFETCHED));
+            let fetch = async |service| {
+                if clock::now() < deadline {
+                    datacenters
+                        .fetch_name(
+                            datacenter,
+                            ViewKey::Service(service),
+                            false,
+                            clock::now() + ROUND_TIMEOUT,
+                        )
+                        .await;
+                }
+            };
+            services
+                .for_each_concurrent(MAX_CONCURRENT_READS, fetch)
+                .await;
+        };
+        let by_datacenter = services_to_prefetch(failovers, &backend.catalog.catalog());
+        future::join_all(by_datacenter.into_iter().map(prefetch)).await;
+        stop_unused(&datacenters);
+        tokio::time::sleep(ROUND_INTERVAL).await;
+    }
+}
+
+/// Lists, for each datacenter, the services that this agent holds and that fail over to it.
+fn services_to_prefetch(
+    failovers: BTreeMap<String, Failover>,
+    catalog: &Catalog,
+) -> BTreeMap<Datacenter, Vec<ServiceName>> {
+    let mut by_datacenter = BTreeMap::<_, Vec<_>>::new();
+    for (name, failover) in failovers {
+        if !name.parse().is_ok_and(|it| catalog.service(&it).is_some()) {
+            continue;
+        }
+        // A client may query with `-` for `_`, and a service with that exact name would take
+        // precedence.
+        let spellings = [name.replace('_', "-"), name].into_iter().dedup();
+        let services: Vec<ServiceName> = spellings.filter_map(|it| it.parse().ok()).collect();
+        for datacenter in failover.iter() {
+            by_datacenter
+                .entry(datacenter.clone())
+                .or_default()
+                .extend_from_slice(&services);
+        }
+    }
+    by_datacenter
+}
+
+fn stop_unused(datacenters: &Datacenters) {
+    // The view of `consul` always exists.
+    let is_unused = |it: &WatchedDatacenter| {
+        let last_used = it.last_used.load();
+        it.views.count() <= 1
+            && last_used
+                .as_deref()
+                .is_none_or(|time| *time + IDLE_TIMEOUT < clock::now())
+    };
+    datacenters.update(|list| {
+        for entry in list.known.iter_mut().flat_map(BTreeMap::values_mut) {
+            entry.take_if(|it| is_unused(it)).inspect(|it| it.stop());
+        }
+    });
+}

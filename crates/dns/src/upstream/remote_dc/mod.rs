@@ -1,0 +1,381 @@
+//! The remote datacenters as DNS sees them: which ones exist, and the views of those that are
+//! queried.
+//!
+//! Each watched datacenter has its own partial catalog, which `api::views` fills. `remote_state`
+//! holds a worker's state for them. `maintenance` is the task that prefetches failover views and
+//! stops unused ones.
+//!
+//! **Invariant**: at most [`MAX_WATCHED`] datacenters are watched, and the views of each are
+//! bounded.
+//!
+//! **Invariant**: a name in a known datacenter is reported as missing only after a server there has
+//! said so.
+
+mod maintenance;
+mod remote_state;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use smart_default::SmartDefault;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+pub(crate) use self::remote_state::{RemoteLookup, RemoteState, RemoteStates};
+use super::freshness::Freshness;
+use herald_api::methods::catalog::ListDatacenters;
+use herald_api::{Api, Failovers, MethodError, Presence, ViewError, ViewKey, Views};
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_store::{Reader, open_client};
+use herald_types::{Datacenter, Failover, RequestContext};
+
+/// Maximum number of watched datacenters.
+const MAX_WATCHED: usize = 64;
+/// Maximum number of queries waiting for remote datacenters, so that local names still get slow
+/// path capacity.
+const MAX_WAITING: usize = 384;
+/// The same limit per datacenter, so that an unresponsive one does not starve the others.
+const MAX_WAITING_PER_DATACENTER: usize = 128;
+/// How long a client agent trusts its list of datacenters when a query suggests that it is
+/// outdated.
+pub(crate) const LIST_TTL: Duration = Duration::from_secs(1);
+
+/// The remote datacenters. Clones share their state. By default there are none.
+#[derive(Clone, Debug, Default)]
+pub struct Datacenters(Arc<Shared>);
+
+#[derive(Debug, SmartDefault)]
+struct Shared {
+    list: Arc<ArcSwap<DatacenterList>>,
+    /// Held while a new list is built.
+    update_lock: Mutex<()>,
+    backend: OnceLock<Backend>,
+    /// When a client agent last fetched the list from its servers. Held during the fetch.
+    listed_at: tokio::sync::Mutex<Option<Instant>>,
+    /// Whether the last fetch failed.
+    listing_failed: AtomicBool,
+    #[default(Semaphore::new(MAX_WAITING))]
+    permits: Semaphore,
+    /// Wakes the `maintenance` task when there may be work.
+    wake: Notify,
+}
+
+/// The agent components through which DNS reaches remote datacenters.
+#[derive(Debug)]
+struct Backend {
+    api: Api,
+    /// The catalog of this datacenter.
+    catalog: Reader,
+    failovers: Failovers,
+    tasks: Tasks,
+}
+
+/// The known datacenters, each with its views if it is watched.
+#[derive(Clone, Debug, Default)]
+struct DatacenterList {
+    /// `None` until a client agent has fetched the list from its servers.
+    known: Option<BTreeMap<Datacenter, Option<Arc<WatchedDatacenter>>>>,
+}
+
+/// A remote datacenter whose views are being watched.
+#[derive(Debug)]
+pub(crate) struct WatchedDatacenter {
+    pub(crate) datacenter: Datacenter,
+    pub(crate) catalog: Reader,
+    pub(crate) freshness: Arc<Freshness>,
+    views: Views,
+    permits: Semaphore,
+    /// Whether a read has failed since a server there last responded.
+    is_unreachable: Arc<AtomicBool>,
+    last_used: ArcSwapOption<Instant>,
+    tasks: Tasks,
+}
+
+impl Datacenters {
+    /// Lets DNS query remote datacenters through `api`. `catalog` is the local datacenter's.
+    pub fn attach(&self, api: &Api, catalog: Reader, metrics: &Metrics, tasks: &Tasks) {
+        self.0.backend.get_or_init(|| Backend {
+            api: api.clone(),
+            catalog,
+            failovers: Failovers::start(api, tasks),
+            tasks: tasks.clone(),
+        });
+        // Use a weak reference to avoid a cycle, since the backend holds the API.
+        let shared = Arc::downgrade(&self.0);
+        api.cache_remote_reads(move |datacenter| {
+            let datacenters = shared.upgrade().map(Self);
+            Box::pin(async move { datacenters?.views(&datacenter).await })
+        });
+        let list = Arc::clone(&self.0.list);
+        #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
+        let count = move || {
+            list.load()
+                .watched()
+                .map(|it| it.views.count())
+                .fold(0.0, |sum, it| sum + it as f64)
+        };
+        metrics.register_gauge_fn(
+            "views_foreign",
+            "Names in remote datacenters that are watched for DNS",
+            count,
+        );
+        tasks.spawn(maintenance::run(self.clone()));
+    }
+
+    /// Sets the list of datacenters, and stops the views of any that are no longer in it.
+    pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
+        let own = self.0.backend.get().map(|backend| backend.api.datacenter());
+        let others = datacenters.into_iter().filter(|it| Some(it) != own);
+        self.update(|list| {
+            let mut before = list.known.take().unwrap_or_default();
+            let entry = |datacenter| {
+                before
+                    .remove_entry(&datacenter)
+                    .unwrap_or((datacenter, None))
+            };
+            list.known = Some(others.map(entry).collect());
+            before
+                .into_values()
+                .flatten()
+                .for_each(|removed| removed.stop());
+        });
+    }
+
+    /// Returns whether the datacenter with this label is in the list.
+    pub(crate) fn contains(&self, label: &[u8]) -> bool {
+        self.0.list.load().find(label).is_some()
+    }
+
+    /// Returns whether the list may be incomplete until the servers are asked, as on a client
+    /// agent.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.0
+            .backend
+            .get()
+            .is_some_and(|backend| !backend.catalog.is_complete())
+    }
+
+    /// Returns the views of the datacenter with this label, if it is watched.
+    pub(crate) fn watched(&self, label: &[u8]) -> Option<Arc<WatchedDatacenter>> {
+        self.0.list.load().find(label)?.1.clone()
+    }
+
+    /// Returns the failover of a service by lowercased name, also trying `_` for each `-`.
+    pub(crate) fn failover(&self, service: &[u8]) -> Option<Failover> {
+        let (failovers, service) = (
+            &self.0.backend.get()?.failovers,
+            str::from_utf8(service).ok()?,
+        );
+        failovers.get(service).or_else(|| {
+            let mut underscored = [0; 63];
+            let underscored = underscored
+                .get_mut(..service.len())
+                .filter(|_| service.contains('-'))?;
+            for (to, from) in underscored.iter_mut().zip(service.bytes()) {
+                *to = if from == b'-' { b'_' } else { from };
+            }
+            failovers.get(str::from_utf8(underscored).ok()?)
+        })
+    }
+
+    /// Awaits a client agent's `read` of a local name. On success it also waits, until `deadline`
+    /// at most, for the failover table to load.
+    pub(crate) async fn with_failovers<T, E>(
+        &self,
+        read: impl Future<Output = Result<T, E>>,
+        deadline: Instant,
+    ) -> Result<T, E> {
+        let result = read.await?;
+        if let Some(backend) = self.0.backend.get() {
+            drop(timeout_at(deadline, backend.failovers.load()).await);
+            self.0.wake.notify_one();
+        }
+        Ok(result)
+    }
+
+    /// Makes a client agent fetch the list from its servers, unless it did so within `age`. Returns
+    /// whether the list is current.
+    pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
+        let refreshed = async {
+            let api = &self.0.backend.get()?.api;
+            let mut listed_at = self.0.listed_at.lock().await;
+            if listed_at.is_none_or(|time| time + age <= clock::now()) {
+                let names = api
+                    .lookup::<ListDatacenters>(&RequestContext::default())
+                    .await
+                    .ok()?;
+                self.set(names.iter().filter_map(|name| name.parse().ok()));
+                *listed_at = Some(clock::now());
+            }
+            Some(())
+        };
+        let is_listed = matches!(timeout_at(deadline, refreshed).await, Ok(Some(())));
+        self.0.listing_failed.store(!is_listed, Ordering::Relaxed);
+        if !is_listed {
+            self.0.wake.notify_one();
+        }
+        is_listed
+    }
+
+    /// Returns whether the last [`Datacenters::refresh`] failed. The `maintenance` task then
+    /// retries until it succeeds.
+    pub(crate) fn listing_failed(&self) -> bool {
+        self.0.listing_failed.load(Ordering::Relaxed) && self.is_partial()
+    }
+
+    /// Looks up a name in a datacenter, as [`Views::fetch`] does. Returns `None` on failure.
+    pub(crate) async fn fetch_name(
+        &self,
+        datacenter: &Datacenter,
+        key: ViewKey,
+        fresh: bool,
+        deadline: Instant,
+    ) -> Option<Presence> {
+        let watched = self.watch(datacenter)?;
+        let _permits = (
+            watched.permits.try_acquire().ok()?,
+            self.0.permits.try_acquire().ok()?,
+        );
+        watched.last_used.store(Some(clock::now().into()));
+        let response = timeout_at(deadline, self.read(&watched.views, key, fresh)).await;
+        if matches!(
+            response,
+            Ok(Err(ViewError::Read(MethodError::NoPathToDatacenter)))
+        ) {
+            // The datacenter may no longer exist.
+            self.refresh(LIST_TTL, deadline).await;
+        }
+        if matches!(response, Err(_) | Ok(Err(ViewError::Read(_)))) && !fresh {
+            watched.is_unreachable.store(true, Ordering::Relaxed);
+        }
+        response.ok()?.ok()
+    }
+
+    /// Looks up a name in `views`. A name with a failover stays watched even while it is missing.
+    pub async fn read(
+        &self,
+        views: &Views,
+        key: ViewKey,
+        fresh: bool,
+    ) -> Result<Presence, ViewError> {
+        match &key {
+            _ if fresh => views.fetch_fresh(key).await,
+            ViewKey::Service(name) if self.failover(&name.folded()).is_some() => {
+                views.watch(key).await
+            }
+            _ => views.fetch(key).await,
+        }
+    }
+
+    /// Returns the views of a datacenter for a cached API read.
+    async fn views(&self, datacenter: &Datacenter) -> Option<Views> {
+        if self.is_partial() && !self.contains(datacenter.as_str().as_bytes()) {
+            self.refresh(LIST_TTL, clock::now() + LIST_TTL).await;
+        }
+        let watched = self.watch(datacenter)?;
+        watched.last_used.store(Some(clock::now().into()));
+        Some(watched.views.clone())
+    }
+
+    /// Returns the views of a known datacenter, starting them if necessary. Must not be called on a
+    /// worker.
+    fn watch(&self, datacenter: &Datacenter) -> Option<Arc<WatchedDatacenter>> {
+        let (backend, label) = (self.0.backend.get()?, datacenter.as_str().as_bytes());
+        if let Some(watched) = self.watched(label) {
+            return Some(watched);
+        }
+        self.update(|list| {
+            let has_capacity = list.watched().count() < MAX_WATCHED;
+            if let Some(entry @ None) = list.known.as_mut().and_then(|it| it.get_mut(datacenter))
+                && has_capacity
+            {
+                *entry = WatchedDatacenter::start(datacenter, backend).map(Arc::new);
+            }
+        });
+        self.watched(label)
+    }
+
+    /// Updates the list and publishes it. An unchanged list is not published, because workers would
+    /// drop their caches.
+    fn update(&self, change: impl FnOnce(&mut DatacenterList)) {
+        let _guard = self
+            .0
+            .update_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let before = self.0.list.load_full();
+        let mut list = DatacenterList::clone(&before);
+        change(&mut list);
+        if list.summary() != before.summary() {
+            self.0.list.store(Arc::new(list));
+            self.0.wake.notify_one();
+        }
+    }
+}
+
+impl DatacenterList {
+    fn find(&self, label: &[u8]) -> Option<(&Datacenter, &Option<Arc<WatchedDatacenter>>)> {
+        let mut known = self.known.iter().flatten();
+        known.find(|(datacenter, _)| datacenter.as_str().as_bytes() == label)
+    }
+
+    fn watched(&self) -> impl Iterator<Item = &Arc<WatchedDatacenter>> {
+        self.known.iter().flat_map(BTreeMap::values).flatten()
+    }
+
+    /// Lists each datacenter, and whether it is watched.
+    fn summary(&self) -> Option<Vec<(&Datacenter, bool)>> {
+        Some(
+            self.known
+                .as_ref()?
+                .iter()
+                .map(|(name, views)| (name, views.is_some()))
+                .collect(),
+        )
+    }
+}
+
+impl WatchedDatacenter {
+    fn start(datacenter: &Datacenter, backend: &Backend) -> Option<Self> {
+        let ((writer, catalog), tasks) = (open_client(), backend.tasks.child());
+        // An empty partial catalog asserts nothing, so it needs no initial state.
+        let freshness = Arc::new(Freshness::fresh());
+        freshness.set_last_contact(Duration::ZERO);
+        let is_unreachable = Arc::<AtomicBool>::default();
+        let shared = (Arc::clone(&freshness), Arc::clone(&is_unreachable));
+        let on_contact = move |ago| {
+            shared.0.set_last_contact(ago);
+            shared.1.store(false, Ordering::Relaxed);
+        };
+        let views = backend.api.start_remote_views(
+            datacenter,
+            (writer, catalog.clone()),
+            on_contact,
+            &tasks,
+        );
+        Some(Self {
+            datacenter: datacenter.clone(),
+            catalog,
+            freshness,
+            views: views.ok()?,
+            permits: Semaphore::new(MAX_WAITING_PER_DATACENTER),
+            is_unreachable,
+            last_used: ArcSwapOption::from_pointee(clock::now()),
+            tasks,
+        })
+    }
+
+    /// Returns whether a read has failed since a server there last responded.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.is_unreachable.load(Ordering::Relaxed)
+    }
+
+    fn stop(&self) {
+        self.tasks.stopping().cancel();
+    }
+}

@@ -1,0 +1,116 @@
+//! A worker's state for remote datacenters: for each, the same settings and caches as for the local
+//! one.
+
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Cache};
+use prometheus_client::metrics::counter::Counter;
+
+use super::{DatacenterList, Datacenters, WatchedDatacenter};
+use crate::answer::state::WorkerState;
+use crate::config::settings::Settings;
+
+/// A worker's cache of the watched datacenters that it has answered for.
+#[derive(Debug)]
+pub(crate) struct RemoteStates {
+    pub(crate) datacenters: Datacenters,
+    latest_list: Cache<Arc<ArcSwap<DatacenterList>>, Arc<DatacenterList>>,
+    /// The list that `cached` was built from.
+    list: Arc<DatacenterList>,
+    cached: Vec<RemoteState>,
+    unencodable: Counter,
+}
+
+/// The state needed to answer as an agent of another datacenter would.
+#[derive(Debug)]
+pub(crate) struct RemoteState {
+    pub(crate) watched: Arc<WatchedDatacenter>,
+    pub(crate) settings: Settings,
+    pub(crate) state: WorkerState,
+}
+
+/// The result of looking up a datacenter on a worker.
+pub(crate) enum RemoteLookup<'a> {
+    Found(&'a mut RemoteState),
+    /// The datacenter is known, but has no views.
+    Unwatched,
+    Unknown,
+    /// This client agent has not fetched the list of datacenters yet.
+    NotListed,
+}
+
+impl RemoteStates {
+    pub(crate) fn new(datacenters: Datacenters, unencodable: Counter) -> Self {
+        Self {
+            latest_list: Cache::new(Arc::clone(&datacenters.0.list)),
+            list: datacenters.0.list.load_full(),
+            cached: Vec::new(),
+            datacenters,
+            unencodable,
+        }
+    }
+
+    /// Drops the state that was derived from the previous settings.
+    pub(crate) fn clear(&mut self) {
+        self.cached.clear();
+    }
+
+    /// Drops the cached state if the list has changed, which releases stopped views.
+    #[inline]
+    pub(crate) fn refresh(&mut self) {
+        if !Arc::ptr_eq(self.latest_list.load(), &self.list) {
+            self.list = Arc::clone(self.latest_list.load());
+            self.clear();
+        }
+    }
+
+    /// Finds a datacenter by its label. With `may_start`, which only the slow path sets, its views
+    /// are started if necessary.
+    #[inline]
+    pub(crate) fn find(
+        &mut self,
+        label: &[u8],
+        settings: &Settings,
+        may_start: bool,
+    ) -> RemoteLookup<'_> {
+        let has_label =
+            |remote: &RemoteState| remote.watched.datacenter.as_str().as_bytes() == label;
+        match self.cached.iter().position(has_label) {
+            Some(index) => self
+                .cached
+                .get_mut(index)
+                .map_or(RemoteLookup::Unknown, RemoteLookup::Found),
+            None => self.load(label, settings, may_start),
+        }
+    }
+
+    #[cold]
+    fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
+        let watched = match self.list.find(label) {
+            None if self.list.known.is_none() && self.datacenters.is_partial() => {
+                return RemoteLookup::NotListed;
+            }
+            None => return RemoteLookup::Unknown,
+            Some((datacenter, None)) if may_start => self.datacenters.watch(datacenter),
+            Some((_, watched)) => watched.clone(),
+        };
+        let remote = watched.and_then(|watched| {
+            let mut state =
+                WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
+            state.negative_cache = Some(watched.views.absent().clone());
+            let settings = settings.for_datacenter(&watched.datacenter)?;
+            Some(RemoteState {
+                watched,
+                settings,
+                state,
+            })
+        });
+        let Some(remote) = remote else {
+            return RemoteLookup::Unwatched;
+        };
+        self.cached.push(remote);
+        self.cached
+            .last_mut()
+            .map_or(RemoteLookup::Unknown, RemoteLookup::Found)
+    }
+}

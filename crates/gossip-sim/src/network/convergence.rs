@@ -1,0 +1,59 @@
+//! Checks each member's view of the pool against the true state.
+
+use herald_gossip::swim::SwimState;
+
+use super::{Member, Network, index_of};
+
+impl Network {
+    /// Returns the number of accusations that members have refuted.
+    pub(crate) fn refutations(&self) -> u64 {
+        let own = |member: &Member| {
+            let incarnation = member.swim.find(&member.swim.own().name).map(|(.., i)| i);
+            u64::from(incarnation.expect("each knows itself")) - 1
+        };
+        self.members.iter().map(own).sum()
+    }
+
+    /// Checks that every running member sees exactly the running members as alive.
+    pub(crate) fn check_converged(&self) -> Result<(), String> {
+        let running = self.members.iter().filter(|member| member.running).count();
+        self.check_each_view(|_, state, running| (state == SwimState::Alive) == running)?;
+        for member in self.members.iter().filter(|member| member.running) {
+            let known = member
+                .swim
+                .nodes()
+                .filter(|node| node.1 == SwimState::Alive)
+                .count();
+            if known != running {
+                let name = &member.swim.own().name;
+                return Err(format!("{name} knows {known} of {running}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no running member sees a stopped one as alive or suspect.
+    pub(crate) fn check_deaths_detected(&self) -> Result<(), String> {
+        self.check_each_view(|_, state, running| {
+            running || !matches!(state, SwimState::Alive | SwimState::Suspect)
+        })
+    }
+
+    fn check_each_view(
+        &self,
+        is_correct: impl Fn(usize, SwimState, bool) -> bool,
+    ) -> Result<(), String> {
+        for member in self.members.iter().filter(|member| member.running) {
+            for (node, state) in member.swim.nodes() {
+                let index = index_of(node.address);
+                let running = self.members[index].running;
+                if !is_correct(index, state, running) {
+                    let (own, name) = (&member.swim.own().name, &node.name);
+                    let what = if running { "runs" } else { "does not run" };
+                    return Err(format!("{own} sees {name}, which {what}, as {state:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,55 @@
+//! The servers of a simulated pool. They are its fast probers, and the first one watches
+//! unreachable members as a leader does. The Raft log between them is not simulated.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use herald_gossip::actions::Time;
+use herald_gossip::swim::{FastProbeInput, Input, Name, Reachability};
+
+use super::{Network, SimEvent, name_of};
+
+/// Members 0 to 2 are the servers.
+pub(crate) const SERVERS: usize = 3;
+/// Maximum delay until the leader sees a new unreachable mark.
+const MAX_LEADER_DELAY: Duration = Duration::from_millis(100);
+
+/// The unreachable marks of a pool.
+#[derive(Debug, Default)]
+pub(crate) struct UnreachableMarks {
+    /// The current marks and when each was set.
+    pub(crate) active: BTreeMap<Name, Time>,
+    /// How long each cleared mark lasted.
+    pub(crate) cleared: Vec<Duration>,
+}
+
+impl Network {
+    /// Makes the servers fast probers.
+    pub(crate) fn enable_fast_probing(&mut self) {
+        let probers = FastProbeInput::SetProbers((0..SERVERS).map(name_of).collect());
+        for index in 0..self.len() {
+            self.handle(index, Input::FastProbe(probers.clone()));
+        }
+    }
+
+    /// Sets or clears an unreachable mark.
+    pub(crate) fn apply_reachability(&mut self, result: Reachability) {
+        if !result.reachable {
+            self.unreachable_marks
+                .active
+                .entry(result.node)
+                .or_insert(self.now);
+            let update_at = self.now + self.random_time(MAX_LEADER_DELAY);
+            self.events.schedule(update_at, SimEvent::UpdateWatched);
+        } else if let Some(marked_at) = self.unreachable_marks.active.remove(&result.node) {
+            self.unreachable_marks
+                .cleared
+                .push(self.now.saturating_sub(marked_at));
+        }
+    }
+
+    pub(super) fn update_watched(&mut self) {
+        let unreachable = self.unreachable_marks.active.keys().cloned().collect();
+        self.handle(0, Input::FastProbe(FastProbeInput::Watch(unreachable)));
+    }
+}

@@ -1,0 +1,65 @@
+//! Persists the members of the WAN pool across restarts, including failed ones.
+//!
+//! A datacenter is known only through its servers in this pool. If a restart forgot them while they
+//! are down, its names would return NXDOMAIN, and after restarts on both sides nobody would
+//! reconnect.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use herald_base::clock;
+use herald_types::Member;
+
+use super::Driver;
+use crate::actions::Time;
+use crate::pool::config::Scope;
+use crate::serf::{MemberChange, SavedMember, SavedState, Serf};
+use crate::snapshot::Snapshot;
+
+/// Restores the members from before the restart. Each counts as failed until it is heard from.
+pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Snapshot) {
+    // A snapshot from Consul or an earlier release has no tags, only names of the form
+    // `NODE.DATACENTER`.
+    for (name, address) in &state.alive {
+        let datacenter = name.rsplit_once('.').map(|(_, it)| it.to_owned());
+        let tags = datacenter.map(|it| ("dc".to_owned(), it));
+        state
+            .members
+            .entry(name.to_string())
+            .or_insert(SavedMember {
+                address: *address,
+                tags: tags.into_iter().collect(),
+                versions: [0; 6],
+                failed_at: None,
+            });
+    }
+    let now = clock::since_epoch().as_secs();
+    for (name, member) in &mut state.members {
+        // Persist the failure time, or each restart would reset the reconnect timeout.
+        let failed_at = *member.failed_at.get_or_insert(now);
+        snapshot.save_member(name, Some(member.clone()));
+        let failed_for = Duration::from_secs(now.saturating_sub(failed_at));
+        protocol.restore(Time::ZERO, name, member, failed_for);
+    }
+}
+
+impl Driver {
+    /// Writes a change of a member of the WAN pool to the snapshot.
+    pub(super) fn save_wan_member(&self, change: MemberChange, member: &Member) {
+        // A leave clears the file, and nothing may follow it.
+        let should_save = self.shared.scope == Scope::Wan
+            && self.leave_waiters.is_empty()
+            && *member.name != *self.shared.name;
+        let Some(snapshot) = self.snapshot.as_ref().filter(|_| should_save) else {
+            return;
+        };
+        let saved =
+            (!matches!(change, MemberChange::Left | MemberChange::Reaped)).then(|| SavedMember {
+                address: SocketAddr::new(member.address, member.port),
+                tags: (*member.tags).clone(),
+                versions: member.versions,
+                failed_at: (change == MemberChange::Failed).then(|| clock::since_epoch().as_secs()),
+            });
+        snapshot.save_member(&member.name, saved);
+    }
+}

@@ -1,0 +1,123 @@
+//! Serves inbound streams, each of which carries one request and at most one response.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use herald_base::conn_limit::ConnectionLimiter;
+
+use super::config::is_allowed;
+use super::liveness::unresponsive_blockers;
+use super::metrics::StreamOutcome;
+use super::shared::{Command, RemoteState, Shared};
+use crate::transport::{StreamError, canonical};
+use crate::wire::{Ack, StreamMessage};
+
+/// Maximum concurrent streams from one address.
+const MAX_STREAMS_PER_ADDRESS: usize = 8;
+
+/// Delay after a failed accept. The process is probably out of file descriptors, so an immediate
+/// retry would fail too.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Accepts streams until the pool closes, at most `max_streams` at a time.
+pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_streams: usize) {
+    let per_address = Arc::new(AtomicUsize::new(MAX_STREAMS_PER_ADDRESS.min(max_streams)));
+    let clients = ConnectionLimiter::new(max_streams, per_address);
+    loop {
+        let (stream, from) = match listener.accept().await {
+            Ok((stream, from)) => (stream, canonical(from)),
+            Err(error) => {
+                tracing::debug!("cannot accept a stream: {error}");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+        if !is_allowed(&shared.allowed_networks, from.ip()) {
+            shared.metrics.record_stream(StreamOutcome::Network);
+            continue;
+        }
+        let Ok(permit) = clients.try_acquire(from.ip()) else {
+            shared.metrics.record_stream(StreamOutcome::TooMany);
+            continue;
+        };
+        let task_shared = Arc::clone(&shared);
+        shared.spawn(async move {
+            let served = timeout(
+                task_shared.stream_timeout,
+                serve(&task_shared, stream, from),
+            );
+            let outcome = served.await.unwrap_or(StreamOutcome::TimedOut);
+            task_shared.metrics.record_stream(outcome);
+            drop(permit);
+        });
+    }
+}
+
+async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> StreamOutcome {
+    let _ = stream.set_nodelay(true);
+    let content = match shared.streams.read(&mut stream).await {
+        Ok(content) => content,
+        Err(StreamError::Io(_)) => return StreamOutcome::Failed,
+        Err(error) => return reject(shared, stream, from, &error.to_string()).await,
+    };
+    let response = match StreamMessage::decode(&content) {
+        Ok(StreamMessage::PushPull(remote)) => {
+            let unresponsive = if remote.join {
+                unresponsive_blockers(shared, &remote.nodes).await
+            } else {
+                Vec::new()
+            };
+            let remote_state = RemoteState {
+                from,
+                content,
+                unresponsive,
+                ignore_old: false,
+            };
+            match shared
+                .call(|reply| Command::Respond(remote_state, reply))
+                .await
+            {
+                Some(response) => response,
+                None => return StreamOutcome::Failed,
+            }
+        }
+        Ok(StreamMessage::Ping(ping)) if ping.node.is_empty() || *ping.node == *shared.name => {
+            let ack = Ack {
+                sequence: ping.sequence,
+                payload: &[],
+            };
+            StreamMessage::Ack(ack).to_bytes()
+        }
+        // As over UDP, a ping addressed to another node is ignored.
+        Ok(StreamMessage::Ping(_)) => return StreamOutcome::Served,
+        Ok(StreamMessage::User(_)) => {
+            let _ = shared.commands.send(Command::User(from, content)).await;
+            return StreamOutcome::Served;
+        }
+        // Responses are only valid on streams that this node opened.
+        Ok(StreamMessage::Ack(_) | StreamMessage::Error(_)) => return StreamOutcome::Unreadable,
+        Err(malformed) => return reject(shared, stream, from, &malformed.to_string()).await,
+    };
+    match shared.streams.write(&mut stream, &response).await {
+        Ok(()) => StreamOutcome::Served,
+        Err(_) => StreamOutcome::Failed,
+    }
+}
+
+/// Sends the peer the reason why its message could not be read.
+async fn reject(
+    shared: &Shared,
+    mut stream: TcpStream,
+    from: SocketAddr,
+    error: &str,
+) -> StreamOutcome {
+    tracing::debug!("stream from {from} could not be read: {error}");
+    // Best effort: the outcome is the same if the peer is gone.
+    let _ = shared.streams.send_error(&mut stream, error).await;
+    StreamOutcome::Unreadable
+}

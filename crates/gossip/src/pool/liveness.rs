@@ -1,0 +1,96 @@
+//! Checks whether the members that would block a merge of two pools are really alive.
+//!
+//! A stopped agent is listed as alive for a while, so it is pinged before a join is rejected
+//! because of it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::config::is_allowed;
+use super::outgoing::ping;
+use super::shared::Shared;
+use crate::admission::Candidate;
+use crate::serf::{Tags, meta};
+use crate::swim::{Input, SwimState};
+use crate::wire::PushPullNode;
+
+/// Maximum number of members pinged per exchange. Any others are assumed to be alive.
+const MAX_PINGS: usize = 16;
+/// A member that does not ack within this time is considered gone.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Decodes the tags of each node, in order. Malformed tags become empty.
+pub(super) fn decode_tags(nodes: &[PushPullNode<'_>]) -> Vec<Tags> {
+    let tags = nodes.iter().map(|node| meta::decode(node.meta));
+    tags.map(Result::unwrap_or_default).collect()
+}
+
+/// Converts the nodes of a push/pull to admission candidates. Port 0 is replaced by `port`.
+pub(super) fn candidates<'a>(
+    nodes: &[PushPullNode<'a>],
+    tags: &'a [Tags],
+    port: u16,
+) -> Vec<Candidate<'a>> {
+    let both = nodes.iter().zip(tags);
+    both.filter_map(|(node, tags)| candidate(node, tags, port))
+        .collect()
+}
+
+/// Returns the names of the nodes that would block the merge but do not respond to a ping.
+pub(super) async fn unresponsive_blockers(
+    shared: &Shared,
+    nodes: &[PushPullNode<'_>],
+) -> Vec<String> {
+    let blockers: Vec<_> = {
+        let tags = decode_tags(nodes);
+        let candidates = candidates(nodes, &tags, shared.address.port());
+        let blockers = shared.admission.merge_blockers(&candidates);
+        let blockers = blockers.iter().filter_map(|index| candidates.get(*index));
+        let blockers = blockers.map(|it| (it.name.to_owned(), it.address));
+        blockers.take(MAX_PINGS).collect()
+    };
+    let mut pings = Vec::with_capacity(blockers.len());
+    for (name, address) in blockers {
+        pings.push(name_if_unresponsive(shared, name, address));
+    }
+    let unresponsive: Vec<_> = join_all(pings).await.into_iter().flatten().collect();
+    if !unresponsive.is_empty() {
+        tracing::debug!("listed as alive but not responding: {unresponsive:?}");
+    }
+    unresponsive
+}
+
+/// Returns `name` if no node of that name answers at `address`.
+async fn name_if_unresponsive(
+    shared: &Shared,
+    name: String,
+    address: SocketAddr,
+) -> Option<String> {
+    // A node outside the allowed networks cannot be pinged, so assume that it is alive.
+    if !is_allowed(&shared.allowed_networks, address.ip()) {
+        return None;
+    }
+    let _permit = shared.outbound_permits.try_acquire().ok()?;
+    (!responds_to_ping(shared, &name, address).await).then_some(name)
+}
+
+/// Whether a node of this name answers a ping at `address`.
+pub(super) async fn responds_to_ping(shared: &Shared, name: &str, address: SocketAddr) -> bool {
+    let response = ping(shared, address, name, 0, PING_TIMEOUT).await;
+    matches!(response, Some(Input::StreamAck { .. }))
+}
+
+fn candidate<'a>(node: &PushPullNode<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {
+    let mut address = node.address;
+    if address.port() == 0 {
+        address.set_port(port);
+    }
+    Some(Candidate {
+        name: node.name,
+        address,
+        tags,
+        state: SwimState::from_repr(node.state)?,
+    })
+}

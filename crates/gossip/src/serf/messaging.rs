@@ -1,0 +1,368 @@
+//! Handles inbound serf messages, and sends user events, queries and responses.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use herald_types::MemberStatus;
+
+use super::intents::capacity;
+use super::internal::{self, CONFLICT, PING};
+use super::layer::SerfLayer;
+use super::message::{self, FLAG_ACKNOWLEDGE, FLAG_NO_BROADCAST, Message, USER};
+use super::query::{self, MAX_OUTBOUND_QUERIES, QueryOrigin};
+use super::{KeyResponse, LamportTime, Notice, Query, QueryId, SerfError, UserEvent};
+use crate::actions::{Actions, Time};
+use crate::swim::Name;
+
+/// The first memberlist protocol version that relays responses.
+const RELAY_VERSION: u8 = 5;
+/// Maximum number of relays per response, whatever the query requests.
+const MAX_RELAYS: usize = 5;
+/// Upper bound on the timeout of a query.
+const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl SerfLayer {
+    /// Handles a serf message from a peer, and rebroadcasts it if it is new.
+    pub(super) fn on_message(
+        &mut self,
+        now: Time,
+        from: SocketAddr,
+        bytes: &[u8],
+        actions: &mut Actions,
+    ) {
+        let message = match Message::decode(bytes) {
+            Ok(message) => message,
+            Err(cause) => {
+                tracing::trace!(%from, "ignoring malformed message: {cause}");
+                return;
+            }
+        };
+        let (is_new, queue) = match message {
+            Message::Leave(it) => (
+                self.on_leave_intent(now, it, actions),
+                &mut self.intent_queue,
+            ),
+            Message::Join(it) => (self.on_join_intent(now, it), &mut self.intent_queue),
+            Message::Event(it) => (self.on_user_event(it, actions), &mut self.event_queue),
+            Message::Query(it) => (
+                self.on_query(now, &it, actions) && it.flags & FLAG_NO_BROADCAST == 0,
+                &mut self.query_queue,
+            ),
+            Message::Response(response) => return self.on_response(now, &response, actions),
+            Message::Relay(relay) => return self.relay(&relay, actions),
+        };
+        // Rebroadcast only what fits in a packet together with its type byte.
+        if is_new && bytes.len() < self.max_broadcast_bytes {
+            queue.push(None, [&[USER], bytes].concat().into());
+        }
+    }
+
+    /// Delivers a user event unless it is a duplicate or too old. Returns whether it was new.
+    pub(super) fn on_user_event(
+        &mut self,
+        event: message::Event<'_>,
+        actions: &mut Actions,
+    ) -> bool {
+        let (time, name, payload) = (event.time, event.name, event.payload);
+        if !self.event_clock.witness(time)
+            || !self.events.insert(self.event_clock, time, name, payload)
+        {
+            return false;
+        }
+        self.newest_event = self.newest_event.max(time);
+        actions.notices.push(Notice::Event(UserEvent {
+            time,
+            name: name.to_owned(),
+            payload: payload.to_vec(),
+            coalesce: event.coalesce,
+        }));
+        true
+    }
+
+    /// Delivers a user event locally and broadcasts it to all members.
+    pub(super) fn fire_event(
+        &mut self,
+        name: &str,
+        payload: &[u8],
+        coalesce: bool,
+        actions: &mut Actions,
+    ) -> Result<LamportTime, SerfError> {
+        self.ensure_not_leaving()?;
+        let limit = self.config.max_event_bytes;
+        if name.len() + payload.len() > limit {
+            return Err(SerfError::EventTooLarge("before"));
+        }
+        let time = self.event_clock.time();
+        let event = message::Event {
+            time,
+            name,
+            payload,
+            coalesce,
+        };
+        let packet = Message::Event(event).to_packet();
+        // The limit counts the message without memberlist's type octet.
+        if packet.len() - 1 > limit {
+            return Err(SerfError::EventTooLarge("after"));
+        }
+        self.on_user_event(event, actions);
+        if packet.len() <= self.max_broadcast_bytes {
+            self.event_queue.push(None, packet.into());
+        }
+        Ok(time)
+    }
+
+    /// Broadcasts a query to all members, including this node.
+    pub(super) fn send_query(
+        &mut self,
+        now: Time,
+        query: &Query,
+        actions: &mut Actions,
+    ) -> Result<QueryId, SerfError> {
+        self.ensure_not_leaving()?;
+        if !self.outbound_queries.has_capacity() {
+            return Err(SerfError::TooManyQueries {
+                limit: MAX_OUTBOUND_QUERIES,
+            });
+        }
+        let filter = (!query.nodes.is_empty()).then(|| query::nodes_filter(&query.nodes));
+        let timeout = query.timeout.unwrap_or_else(|| {
+            let alive = self.members.count(MemberStatus::Alive);
+            query::default_timeout(self.gossip_interval, alive)
+        });
+        let timeout = timeout.min(MAX_TIMEOUT);
+        let own = self.name.clone();
+        let Some(address) = self.members.get(&own).map(|record| record.address) else {
+            return Err(SerfError::UnknownMember(own.as_ref().to_owned()));
+        };
+        let asked = message::Query {
+            time: self.query_clock.time(),
+            id: self.random.random(),
+            address,
+            source: &own,
+            filters: filter.as_deref().into_iter().collect(),
+            flags: u32::from(query.acknowledge) * FLAG_ACKNOWLEDGE,
+            relay_factor: query.relay_factor,
+            timeout_nanoseconds: timeout.as_nanos().try_into().unwrap_or(u64::MAX),
+            name: &query.name,
+            payload: &query.payload,
+        };
+        let packet = Message::Query(asked.clone()).to_packet();
+        if packet.len() - 1 > self.config.max_query_bytes {
+            return Err(SerfError::QueryTooLarge);
+        }
+        let id = QueryId {
+            time: asked.time,
+            id: asked.id,
+        };
+        // Register the query first, because this node may respond to it immediately.
+        self.outbound_queries.start(id, now + timeout);
+        self.on_query(now, &asked, actions);
+        self.query_queue.push(None, packet.into());
+        Ok(id)
+    }
+
+    /// Handles a query, responding if its filters match. Returns whether it was new.
+    fn on_query(&mut self, now: Time, query: &message::Query<'_>, actions: &mut Actions) -> bool {
+        let id = QueryId {
+            time: query.time,
+            id: query.id,
+        };
+        if !self.query_clock.witness(query.time)
+            || !self.recent_queries.insert(self.query_clock, id)
+        {
+            return false;
+        }
+        self.newest_query = self.newest_query.max(query.time);
+        let asked = (self.members.get(&self.name))
+            .is_some_and(|own| query::filters_match(&query.filters, &self.name, &own.tags));
+        if asked {
+            self.execute_query(now, id, query, actions);
+        }
+        true
+    }
+
+    fn execute_query(
+        &mut self,
+        now: Time,
+        id: QueryId,
+        query: &message::Query<'_>,
+        actions: &mut Actions,
+    ) {
+        let timeout = Duration::from_nanos(query.timeout_nanoseconds).min(MAX_TIMEOUT);
+        let origin = QueryOrigin {
+            address: (query.source != self.name.as_ref()).then_some(query.address),
+            name: query.source.into(),
+            relay_factor: query.relay_factor,
+            deadline: now + timeout,
+        };
+        if query.flags & FLAG_ACKNOWLEDGE != 0 {
+            self.send_response(now, &origin, id, None, actions);
+        }
+        match query.name {
+            PING => {}
+            CONFLICT => {
+                // Do not respond about this node's own name: both claimants would name themselves.
+                let name = String::from_utf8_lossy(query.payload);
+                if name != self.name.as_ref() {
+                    let payload = internal::conflict_response(self.members.get(&name));
+                    self.send_response(now, &origin, id, Some(&payload), actions);
+                }
+            }
+            name => match internal::key_operation(name, query.payload) {
+                Ok(Some(operation)) => {
+                    actions.notices.push(Notice::KeyRequest {
+                        sender: origin.name.clone(),
+                        query: id,
+                        operation,
+                    });
+                    self.inbound_queries.push(id, origin);
+                }
+                Ok(None) => {}
+                Err(cause) => tracing::trace!(query = name, "ignoring malformed query: {cause}"),
+            },
+        }
+    }
+
+    /// Responds to a keyring query, unless its deadline has passed.
+    pub(super) fn respond_to_key_query(
+        &mut self,
+        now: Time,
+        query: QueryId,
+        response: KeyResponse,
+        actions: &mut Actions,
+    ) {
+        let Some(origin) = self.inbound_queries.take(query, now) else {
+            return;
+        };
+        // A payload's header takes up to two bytes more than the nil of an empty one.
+        let overhead = self.encode_response(query, false, &[]).len() + 2;
+        let max_bytes = self.config.max_query_bytes.saturating_sub(overhead);
+        let payload = response.encode_within(max_bytes);
+        self.send_response(now, &origin, query, Some(&payload), actions);
+    }
+
+    /// Sends a response to a query, or an acknowledgement if there is no payload.
+    fn send_response(
+        &mut self,
+        now: Time,
+        origin: &QueryOrigin,
+        query: QueryId,
+        payload: Option<&[u8]>,
+        actions: &mut Actions,
+    ) {
+        let bytes = self.encode_response(query, payload.is_none(), payload.unwrap_or_default());
+        if bytes.len() > self.config.max_query_bytes {
+            let (bytes, limit) = (bytes.len(), self.config.max_query_bytes);
+            tracing::warn!("answer to a query has {bytes} octets, at most {limit} are sent");
+            return;
+        }
+        let Some(to) = origin.address else {
+            let own = self.name.clone();
+            return self.deliver(now, query, &own, payload, actions);
+        };
+        // Respond only to members, or a forged query could flood any address.
+        if !self.members.has_address(to) {
+            tracing::trace!(%to, "ignoring a query from a non-member");
+            return;
+        }
+        actions.send(to, false, |out| {
+            out.push(USER);
+            out.extend_from_slice(&bytes);
+        });
+        self.send_via_relays(origin, to, &bytes, actions);
+    }
+
+    /// Asks other members to relay the response too, if the pool is large enough.
+    fn send_via_relays(
+        &mut self,
+        origin: &QueryOrigin,
+        to: SocketAddr,
+        bytes: &[u8],
+        actions: &mut Actions,
+    ) {
+        let factor = usize::from(origin.relay_factor).min(MAX_RELAYS);
+        if factor == 0 || self.members.len() < factor + 1 {
+            return;
+        }
+        let relay = Message::Relay(message::Relay {
+            address: to,
+            node: &origin.name,
+            inner: bytes,
+        });
+        let packet = relay.to_packet();
+        let own = self.name.clone();
+        let relays = self.sample_members(factor, |record| {
+            let [_, max_version, ..] = record.versions.0;
+            record.status == MemberStatus::Alive
+                && max_version >= RELAY_VERSION
+                && record.name != own
+        });
+        for (_, relay) in relays {
+            actions.send(relay, false, |out| out.extend_from_slice(&packet));
+        }
+    }
+
+    fn encode_response(&self, query: QueryId, acknowledgement: bool, payload: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let response = message::QueryResponse {
+            time: query.time,
+            id: query.id,
+            from: &self.name,
+            acknowledgement,
+            payload,
+        };
+        Message::Response(response).encode(&mut bytes);
+        bytes
+    }
+
+    fn on_response(
+        &mut self,
+        now: Time,
+        response: &message::QueryResponse<'_>,
+        actions: &mut Actions,
+    ) {
+        let query = QueryId {
+            time: response.time,
+            id: response.id,
+        };
+        let payload = (!response.acknowledgement).then_some(response.payload);
+        self.deliver(now, query, &Name::from(response.from), payload, actions);
+    }
+
+    /// Delivers a response to a local query, at most once per member.
+    fn deliver(
+        &mut self,
+        now: Time,
+        query: QueryId,
+        from: &Name,
+        payload: Option<&[u8]>,
+        actions: &mut Actions,
+    ) {
+        let max_names = capacity(self.members.len());
+        let first =
+            self.outbound_queries
+                .record_response(query, from, payload.is_none(), now, max_names);
+        if first {
+            actions.notices.push(Notice::QueryResponse {
+                query,
+                from: from.clone(),
+                payload: payload.map(<[u8]>::to_vec),
+            });
+        }
+    }
+
+    /// Forwards a relayed response, but only to a member.
+    fn relay(&mut self, relay: &message::Relay<'_>, actions: &mut Actions) {
+        if relay.inner.is_empty() || !self.members.has_address(relay.address) {
+            let (node, to) = (relay.node, relay.address);
+            tracing::trace!(node, %to, "dropping a relay that is empty or addressed to a non-member");
+            return;
+        }
+        actions.send(relay.address, false, |out| {
+            out.push(USER);
+            out.extend_from_slice(relay.inner);
+        });
+    }
+}

@@ -1,0 +1,539 @@
+//! Tests of events, queries, responses and relays.
+//!
+//! Long, because all tests share one harness and the same message builders.
+
+use std::time::Duration;
+
+use super::*;
+use crate::serf::query;
+use crate::serf::{KeyOperation, KeyResponse, Query, QueryId, SerfError};
+
+const ID: QueryId = QueryId { time: 5, id: 77 };
+
+/// Builds a query from the member `m` at address 2.
+fn query<'a>(name: &'a str, payload: &'a [u8]) -> message::Query<'a> {
+    message::Query {
+        time: ID.time,
+        id: ID.id,
+        address: address(2),
+        source: "m",
+        filters: Vec::new(),
+        flags: 0,
+        relay_factor: 0,
+        timeout_nanoseconds: 2_000_000_000,
+        name,
+        payload,
+    }
+}
+
+fn harness_with_peer() -> Harness {
+    let mut harness = Harness::new();
+    harness.join("m", 2);
+    harness.take_notices();
+    harness
+}
+
+fn response_from<'a>(from: &'a str, payload: Option<&'static [u8]>) -> Message<'a> {
+    Message::Response(message::QueryResponse {
+        time: ID.time,
+        id: ID.id,
+        from,
+        acknowledgement: payload.is_none(),
+        payload: payload.unwrap_or_default(),
+    })
+}
+
+fn own_query(name: &str) -> Query {
+    Query {
+        name: name.to_owned(),
+        payload: Vec::new(),
+        nodes: Vec::new(),
+        acknowledge: false,
+        relay_factor: 0,
+        timeout: None,
+    }
+}
+
+/// Takes the responses and acknowledgements that were delivered.
+fn take_responses(harness: &mut Harness) -> Vec<(String, Option<Vec<u8>>)> {
+    (harness.take_notices().into_iter())
+        .filter_map(|notice| match notice {
+            Notice::QueryResponse { from, payload, .. } => {
+                Some((from.as_ref().to_owned(), payload))
+            }
+            _ => None,
+        })
+        .collect()
+}
+
+#[test]
+fn event_is_delivered_and_rebroadcast_once() {
+    let mut harness = harness_with_peer();
+    let event = message::Event {
+        time: 3,
+        name: "deploy",
+        payload: b"v2",
+        coalesce: true,
+    };
+    harness.receive(&Message::Event(event));
+    harness.receive(&Message::Event(event));
+    let notices = harness.take_notices();
+    assert!(
+        matches!(&notices[..], [Notice::Event(delivered)] if delivered.time == 3
+            && delivered.name == "deploy" && delivered.payload == b"v2" && delivered.coalesce),
+        "{notices:?}"
+    );
+    let broadcasts = harness.take_broadcasts();
+    assert_eq!(broadcasts.len(), 1);
+    assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Event(event)));
+    assert_eq!(harness.layer.event_clock.time(), 4);
+}
+
+#[test]
+fn oversized_event_is_neither_sent_nor_accepted() {
+    let mut harness = harness_with_peer();
+    let payload = vec![0; 9_300];
+    let fired = (harness.layer).fire_event("e", &payload[..512], false, &mut harness.actions);
+    assert_eq!(fired, Err(SerfError::EventTooLarge("before")));
+    let fired = (harness.layer).fire_event("e", &payload[..511], false, &mut harness.actions);
+    assert_eq!(fired, Err(SerfError::EventTooLarge("after")));
+    harness.receive(&Message::Event(message::Event {
+        time: 3,
+        name: "e",
+        payload: &payload,
+        coalesce: false,
+    }));
+    assert_eq!(harness.layer.event_clock.time(), 1);
+    assert_eq!(harness.take_notices(), []);
+    assert_eq!(harness.take_broadcasts(), Vec::<Vec<u8>>::new());
+}
+
+#[test]
+fn local_event_is_delivered_and_broadcast() {
+    let mut harness = harness_with_peer();
+    let fired = harness
+        .layer
+        .fire_event("e", b"x", false, &mut harness.actions);
+    assert_eq!(fired, Ok(1));
+    assert_eq!(harness.take_notices().len(), 1);
+    let broadcasts = harness.take_broadcasts();
+    assert_eq!(broadcasts.len(), 1);
+    harness.receive_bytes(&broadcasts[0]);
+    assert_eq!(harness.take_notices(), []);
+}
+
+#[test]
+fn query_is_acknowledged_and_rebroadcast_once() {
+    let mut harness = harness_with_peer();
+    let asked = message::Query {
+        flags: message::FLAG_ACKNOWLEDGE,
+        ..query("_serf_ping", b"")
+    };
+    harness.receive(&Message::Query(asked.clone()));
+    harness.receive(&Message::Query(asked.clone()));
+    let packets = harness.take_packets();
+    assert_eq!(packets.len(), 1);
+    assert_eq!(packets[0].0, address(2));
+    assert_eq!(
+        Message::decode(&packets[0].1),
+        Ok(response_from("own", None))
+    );
+    let broadcasts = harness.take_broadcasts();
+    assert_eq!(broadcasts.len(), 1);
+    assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Query(asked)));
+}
+
+#[test]
+fn no_broadcast_query_is_still_acknowledged() {
+    let mut harness = harness_with_peer();
+    harness.receive(&Message::Query(message::Query {
+        flags: message::FLAG_ACKNOWLEDGE | message::FLAG_NO_BROADCAST,
+        ..query("_serf_ping", b"")
+    }));
+    assert_eq!(harness.take_packets().len(), 1);
+    assert_eq!(harness.take_broadcasts(), Vec::<Vec<u8>>::new());
+}
+
+#[test]
+fn responses_go_only_to_members() {
+    let mut harness = harness_with_peer();
+    harness.receive(&Message::Query(message::Query {
+        flags: message::FLAG_ACKNOWLEDGE,
+        address: address(200),
+        ..query("_serf_ping", b"")
+    }));
+    assert_eq!(harness.take_packets(), []);
+    assert_eq!(harness.take_broadcasts().len(), 1);
+}
+
+#[test]
+fn filters_limit_responders_but_not_rebroadcast() {
+    let web = b"\x01\x82\xa4Expr\xa3w.*\xa3Tag\xa4role".as_slice();
+    let database = b"\x01\x82\xa4Expr\xa4^db$\xa3Tag\xa4role".as_slice();
+    let own = b"\x00\x92\xa1m\xa3own".as_slice();
+    let others = b"\x00\x91\xa1m".as_slice();
+    for (filters, answers) in [
+        (vec![web], 1),
+        (vec![own, web], 1),
+        (vec![own, database], 0),
+        (vec![others], 0),
+        (vec![b"\x01\x82\xa4Expr\xa1(\xa3Tag\xa4role".as_slice()], 0),
+        (vec![b"\x02\x80".as_slice()], 0),
+        (vec![b"\x00\xdf".as_slice()], 0),
+    ] {
+        let mut harness = harness_with_peer();
+        harness.receive(&Message::Query(message::Query {
+            flags: message::FLAG_ACKNOWLEDGE,
+            filters: filters.clone(),
+            ..query("_serf_ping", b"")
+        }));
+        assert_eq!(harness.take_packets().len(), answers, "{filters:?}");
+        assert_eq!(harness.take_broadcasts().len(), 1, "{filters:?}");
+    }
+}
+
+#[test]
+fn oversized_filter_expression_matches_nothing() {
+    let expression = "\\pL{100}";
+    let mut filter = vec![1];
+    let mut writer = herald_base::msgpack::Writer::old(&mut filter);
+    writer.map(2);
+    writer.string("Expr");
+    writer.string(expression);
+    writer.string("Tag");
+    writer.string("role");
+    assert!(!query::filters_match(
+        &[&filter],
+        "own",
+        &tags(&[("role", &"w".repeat(20_000))])
+    ));
+}
+
+#[test]
+fn duplicate_and_late_responses_are_dropped() {
+    let mut harness = harness_with_peer();
+    let asked = Query {
+        timeout: Some(Duration::from_secs(2)),
+        ..own_query("uptime")
+    };
+    let now = harness.now;
+    let id = harness
+        .layer
+        .send_query(now, &asked, &mut harness.actions)
+        .unwrap();
+    let answer = |from, payload: Option<&'static [u8]>| {
+        Message::Response(message::QueryResponse {
+            time: id.time,
+            id: id.id,
+            from,
+            acknowledgement: payload.is_none(),
+            payload: payload.unwrap_or_default(),
+        })
+    };
+    for message in [
+        answer("m", None),
+        answer("m", Some(b"1 day")),
+        answer("m", Some(b"2 days")),
+        answer("m", None),
+        answer("n", Some(b"3 days")),
+    ] {
+        harness.receive(&message);
+    }
+    let expected = [
+        ("m".to_owned(), None),
+        ("m".to_owned(), Some(b"1 day".to_vec())),
+        ("n".to_owned(), Some(b"3 days".to_vec())),
+    ];
+    assert_eq!(take_responses(&mut harness), expected);
+    assert_eq!(
+        harness.layer.deadline(),
+        harness.now + Duration::from_secs(2)
+    );
+    harness.advance(Duration::from_secs(2));
+    assert_eq!(harness.take_notices(), [Notice::QueryFinished(id)]);
+    harness.receive(&answer("o", Some(b"late")));
+    assert_eq!(harness.take_notices(), []);
+}
+
+#[test]
+fn responses_to_unknown_queries_are_dropped() {
+    let mut harness = harness_with_peer();
+    harness.receive(&response_from("m", Some(b"x")));
+    assert_eq!(harness.take_notices(), []);
+}
+
+#[test]
+fn node_responds_to_its_own_query() {
+    let mut harness = harness_with_peer();
+    let asked = Query {
+        acknowledge: true,
+        ..Query::for_key_operation(&KeyOperation::List, 0)
+    };
+    let id = (harness.layer)
+        .send_query(harness.now, &asked, &mut harness.actions)
+        .unwrap();
+    let notices = harness.take_notices();
+    let [acknowledged, asked] = &notices[..] else {
+        panic!("{notices:?}");
+    };
+    assert!(matches!(
+        acknowledged,
+        Notice::QueryResponse { payload: None, .. }
+    ));
+    let operation = KeyOperation::List;
+    assert_eq!(
+        *asked,
+        Notice::KeyRequest {
+            sender: "own".into(),
+            query: id,
+            operation
+        }
+    );
+    let sent = KeyResponse {
+        success: true,
+        message: String::new(),
+        keys: vec!["AAECAwQFBgcICQoLDA0ODw==".to_owned()],
+        primary: "AAECAwQFBgcICQoLDA0ODw==".to_owned(),
+    };
+    let (now, answer) = (harness.now, sent.clone());
+    harness
+        .layer
+        .respond_to_key_query(now, id, answer.clone(), &mut harness.actions);
+    harness
+        .layer
+        .respond_to_key_query(now, id, answer, &mut harness.actions);
+    let delivered = take_responses(&mut harness);
+    assert_eq!(delivered.len(), 1);
+    assert_eq!(delivered[0].0, "own");
+    assert_eq!(
+        KeyResponse::decode(delivered[0].1.as_ref().unwrap()),
+        Ok(sent)
+    );
+    assert_eq!(harness.take_packets(), []);
+}
+
+#[test]
+fn default_query_timeout_scales_with_pool_size() {
+    for (members, millis) in [
+        (1, 3_200),
+        (9, 3_200),
+        (10, 6_400),
+        (99, 6_400),
+        (100, 9_600),
+    ] {
+        let timeout = query::default_timeout(Duration::from_millis(200), members);
+        assert_eq!(timeout, Duration::from_millis(millis), "{members}");
+    }
+}
+
+#[test]
+fn key_query_is_delivered_and_response_is_sent() {
+    let key: Vec<u8> = (0..32).collect();
+    for operation in [
+        KeyOperation::Install(key.clone()),
+        KeyOperation::Use(key.clone()),
+        KeyOperation::Remove(key),
+        KeyOperation::List,
+    ] {
+        let mut harness = harness_with_peer();
+        let Query { name, payload, .. } = Query::for_key_operation(&operation, 0);
+        harness.receive(&Message::Query(query(&name, &payload)));
+        let expected = Notice::KeyRequest {
+            sender: "m".into(),
+            query: ID,
+            operation,
+        };
+        assert_eq!(harness.take_notices(), [expected]);
+        let failure = KeyResponse {
+            message: "No keyring to modify (encryption not enabled)".to_owned(),
+            ..KeyResponse::default()
+        };
+        let now = harness.now;
+        harness
+            .layer
+            .respond_to_key_query(now, ID, failure.clone(), &mut harness.actions);
+        let packets = harness.take_packets();
+        let Ok(Message::Response(answer)) = Message::decode(&packets[0].1) else {
+            panic!("{packets:?}");
+        };
+        assert_eq!(KeyResponse::decode(answer.payload), Ok(failure));
+    }
+}
+
+#[test]
+fn late_key_response_is_not_sent() {
+    let mut harness = harness_with_peer();
+    let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
+    harness.receive(&Message::Query(query(&name, &payload)));
+    harness.now += Duration::from_millis(2_001);
+    let now = harness.now;
+    harness
+        .layer
+        .respond_to_key_query(now, ID, KeyResponse::default(), &mut harness.actions);
+    assert_eq!(harness.take_packets(), []);
+}
+
+#[test]
+fn malformed_key_query_is_ignored() {
+    for payload in [b"".as_slice(), b"\x06\x80", b"\x07", b"\x07\x81\xa3Key\xda"] {
+        let mut harness = harness_with_peer();
+        harness.receive(&Message::Query(query("_serf_install-key", payload)));
+        assert_eq!(harness.take_notices(), [], "{payload:?}");
+    }
+}
+
+#[test]
+fn long_key_list_is_truncated_with_a_message() {
+    let mut harness = harness_with_peer();
+    let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
+    harness.receive(&Message::Query(query(&name, &payload)));
+    let keys: Vec<_> = (0..100).map(|key| format!("{key:044}")).collect();
+    let answer = KeyResponse {
+        success: true,
+        primary: keys[0].clone(),
+        keys: keys.clone(),
+        ..KeyResponse::default()
+    };
+    harness
+        .layer
+        .respond_to_key_query(harness.now, ID, answer, &mut harness.actions);
+    let packets = harness.take_packets();
+    let bytes = packets[0].1.len();
+    assert!(bytes <= 1_024 && bytes > 1_024 - 46, "{bytes}");
+    let Ok(Message::Response(answer)) = Message::decode(&packets[0].1) else {
+        panic!("{packets:?}");
+    };
+    let delivered = KeyResponse::decode(answer.payload).unwrap();
+    let shown = delivered.keys.len();
+    assert_eq!(delivered.keys, keys[..shown]);
+    let message = format!("truncated key list response, showing first {shown} of 100 keys");
+    assert_eq!(delivered.message, message);
+}
+
+#[test]
+fn conflict_query_is_answered_except_about_self() {
+    let mut harness = harness_with_peer();
+    harness.receive(&Message::Query(query("_serf_conflict", b"m")));
+    let packets = harness.take_packets();
+    let Ok(Message::Response(answer)) = Message::decode(&packets[0].1) else {
+        panic!("{packets:?}");
+    };
+    let expected = b"\x06\x8b\xa4Addr\xa4\x0a\x00\x00\x02\xabDelegateCur\x04\xabDelegateMax\x05\
+        \xabDelegateMin\x02\xa4Name\xa1m\xa4Port\xcd\x20\x6d\xabProtocolCur\x02\xabProtocolMax\x05\
+        \xabProtocolMin\x01\xa6Status\x01\xa4Tags\x81\xa4role\xa3web";
+    assert_eq!(answer.payload, expected);
+
+    let mut harness = self::harness_with_peer();
+    harness.receive(&Message::Query(query("_serf_conflict", b"nobody")));
+    let packets = harness.take_packets();
+    let nobody = self::response_from("own", Some(b"\x06\xc0"));
+    assert_eq!(Message::decode(&packets[0].1), Ok(nobody));
+
+    let mut harness = self::harness_with_peer();
+    harness.receive(&Message::Query(query("_serf_conflict", b"own")));
+    assert_eq!(harness.take_packets(), []);
+}
+
+#[test]
+fn responses_are_relayed_according_to_relay_factor() {
+    let mut harness = harness_with_peer();
+    harness.join("n", 3);
+    harness.join("o", 4);
+    let mut old = node("old", 5);
+    old.versions.0[1] = 4;
+    harness.event(Event::Joined(&old));
+    harness.join("failed", 6);
+    harness.die("failed", 6);
+    harness.receive(&Message::Query(message::Query {
+        flags: message::FLAG_ACKNOWLEDGE,
+        relay_factor: 5,
+        ..query("_serf_ping", b"")
+    }));
+    let packets = harness.take_packets();
+    let mut relays: Vec<_> = packets[1..].iter().map(|(to, _)| *to).collect();
+    relays.sort();
+    assert_eq!(relays, [address(2), address(3), address(4)]);
+    for (_, bytes) in &packets[1..] {
+        let Ok(Message::Relay(relay)) = Message::decode(bytes) else {
+            panic!("{bytes:?}");
+        };
+        assert_eq!((relay.address, relay.node), (address(2), "m"));
+        assert_eq!(Message::decode(relay.inner), Ok(response_from("own", None)));
+    }
+}
+
+#[test]
+fn relays_are_forwarded_only_to_members() {
+    let relay = |number, inner: &'static [u8]| {
+        Message::Relay(message::Relay {
+            address: address(number),
+            node: "m",
+            inner,
+        })
+    };
+    let mut harness = harness_with_peer();
+    harness.receive(&relay(2, b"\x05\x80"));
+    assert_eq!(harness.take_packets(), [(address(2), b"\x05\x80".to_vec())]);
+    harness.receive(&relay(200, b"\x05\x80"));
+    harness.receive(&relay(2, b""));
+    assert_eq!(harness.take_packets(), []);
+}
+
+#[test]
+fn outbound_queries_are_bounded() {
+    let mut harness = harness_with_peer();
+    let long = Query {
+        payload: vec![0; 1_000],
+        ..own_query("q")
+    };
+    let now = harness.now;
+    let asked = harness.layer.send_query(now, &long, &mut harness.actions);
+    assert_eq!(asked, Err(SerfError::QueryTooLarge));
+    let mut ask = || {
+        harness
+            .layer
+            .send_query(now, &own_query("q"), &mut harness.actions)
+    };
+    for _ in 0..query::MAX_OUTBOUND_QUERIES {
+        ask().unwrap();
+    }
+    assert_eq!(ask(), Err(SerfError::TooManyQueries { limit: 128 }));
+}
+
+#[test]
+fn node_filter_limits_query_recipients() {
+    let mut harness = harness_with_peer();
+    let asked = Query {
+        nodes: vec!["m".to_owned()],
+        acknowledge: true,
+        ..own_query("uptime")
+    };
+    harness
+        .layer
+        .send_query(harness.now, &asked, &mut harness.actions)
+        .unwrap();
+    assert_eq!(harness.take_notices(), []);
+    let broadcasts = harness.take_broadcasts();
+    let Ok(Message::Query(query)) = Message::decode(&broadcasts[0]) else {
+        panic!("{broadcasts:?}");
+    };
+    assert_eq!(query.filters, [b"\x00\x91\xa1m"]);
+    assert_eq!(query.timeout_nanoseconds, 3_200_000_000);
+    assert_eq!((query.address, query.source), (address(1), "own"));
+}
+
+#[test]
+fn broadcast_queue_is_bounded() {
+    let mut harness = harness_with_peer();
+    for time in 0..5_000_u64 {
+        harness.receive(&Message::Event(message::Event {
+            time,
+            name: "flood",
+            payload: b"",
+            coalesce: false,
+        }));
+        harness.layer.finish_input(&mut harness.actions);
+        harness.actions.clear();
+    }
+    assert_eq!(harness.layer.event_queue.len(), 4_096);
+}

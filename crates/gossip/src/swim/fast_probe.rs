@@ -1,0 +1,405 @@
+//! Fast probing: determines within about half a second whether a node is reachable, long before
+//! SWIM declares it dead.
+//!
+//! The servers of the pool act as *probers*. A node whose direct ping times out also asks a prober
+//! for an indirect ping. That request, a suspicion or a closed connection starts a *probe round*:
+//! the prober pings the node every 50 ms (a *beat*), both directly and through the other probers,
+//! and twice over TCP. The first ack ends the round. The node is unreachable if no ack arrives and
+//! a majority of the probers has failed to reach it.
+//!
+//! A prober also pings *watched* nodes, which were unreachable before, and reports their first ack.
+//!
+//! **Invariant**: only standard memberlist messages are sent, and no result changes a node's SWIM
+//! state.
+//!
+//! **Invariant**: silence counts only together with a nack, which shows that the prober is not
+//! partitioned. In a pool of two it never counts.
+//!
+//! **Invariant**: a prober that was stalled for several beats restarts its probe rounds.
+
+use std::collections::{HashSet, VecDeque};
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::delegate::StepContext;
+use super::gossip::{Recipient, max_protocol_version};
+use super::members::{LOCAL_SLOT, Slot};
+use super::probe::STREAM_PING_SINCE;
+use super::{Event, Name, Reachability, Swim, SwimState};
+use crate::actions::{StreamRequest, Time};
+use crate::wire::{IndirectPing, Message, Ping};
+
+/// Number of beats in one `probe_timeout`, after which a helper sends its nack.
+const BEATS_PER_TIMEOUT: u32 = 10;
+/// Minimum beat interval, regardless of `probe_timeout`.
+const MIN_BEAT_INTERVAL: Duration = Duration::from_millis(50);
+/// Beats that send indirect pings. Most rounds end with the direct ping of beat 0.
+const HELPER_BEATS: RangeInclusive<u32> = 1..=6;
+/// Beats that try a TCP ping. There are two because TCP retransmits a lost SYN only after the round
+/// is over.
+const STREAM_BEATS: [u32; 2] = [1, 6];
+/// The first beat that can report a node unreachable. With 20 % packet loss and three probers, all
+/// earlier pings miss a live node about once in ten million rounds.
+const DECISION_BEAT: u32 = BEATS_PER_TIMEOUT + 2;
+/// The beat at which a round with too few nacks ends without a result.
+const LAST_BEAT: u32 = 2 * BEATS_PER_TIMEOUT;
+/// A beat that is this many intervals late shows that this node was starved of CPU.
+const STARVED_BEATS: u32 = 4;
+/// Maximum number of concurrent rounds. Each holds two streams, and regular probes need some too.
+const MAX_RUNNING_ROUNDS: usize = 32;
+/// Maximum number of queued rounds. Regular gossip detects any further dead nodes.
+const MAX_QUEUED_ROUNDS: usize = 1_024;
+/// Number of watched nodes pinged per beat.
+const WATCHED_PER_BEAT: usize = 32;
+/// Minimum average number of beats between two TCP pings to one watched node.
+const WATCHED_STREAM_BEATS: usize = 4;
+/// Number of ordinary nodes used as helpers if there is only one prober.
+const FALLBACK_HELPERS: usize = 2;
+
+/// An input to the fast prober.
+#[derive(Clone, Debug)]
+pub enum FastProbeInput {
+    /// Replace the set of probers.
+    SetProbers(Vec<Name>),
+    /// A connection to the named node has closed. If its host also refuses a TCP ping, it is
+    /// immediately unreachable.
+    Disconnected(Name),
+    /// Replace the set of watched nodes. Each is pinged until it acks.
+    Watch(Vec<Name>),
+}
+
+/// A node being pinged, and the sequence number shared by all direct pings to it.
+#[derive(Clone, Debug)]
+struct Target {
+    name: Name,
+    sequence: u32,
+}
+
+/// A node that pings the target of a round on behalf of this one.
+#[derive(Clone, Copy, Debug)]
+struct Helper {
+    address: SocketAddr,
+    sequence: u32,
+    nacked: bool,
+}
+
+/// One attempt to reach a node.
+#[derive(Debug)]
+struct ProbeRound {
+    target: Target,
+    /// Whether a connection to the node has closed.
+    disconnected: bool,
+    /// The number of the round's next beat.
+    beat: u32,
+    helpers: Vec<Helper>,
+}
+
+impl ProbeRound {
+    fn has_sequence(&self, sequence: u32) -> bool {
+        self.target.sequence == sequence || self.helpers.iter().any(|it| it.sequence == sequence)
+    }
+
+    fn nacks(&self) -> usize {
+        self.helpers.iter().filter(|helper| helper.nacked).count()
+    }
+}
+
+/// The probers of the pool, and this node's work if it is one of them.
+#[derive(Debug, Default)]
+pub(super) struct FastProber {
+    probers: Vec<Name>,
+    running: Vec<ProbeRound>,
+    queued: VecDeque<ProbeRound>,
+    /// Watched nodes, in the order in which they are pinged.
+    watched: VecDeque<Target>,
+    /// `None` while there is no work.
+    pub(super) next_beat: Option<Time>,
+    /// Number of beats so far, used to rotate through the helpers.
+    beats: usize,
+}
+
+impl FastProber {
+    /// Records a helper's nack.
+    pub(super) fn on_nack(&mut self, sequence: u32) {
+        let mut helpers = self.running.iter_mut().flat_map(|it| &mut it.helpers);
+        if let Some(helper) = helpers.find(|helper| helper.sequence == sequence) {
+            helper.nacked = true;
+        }
+    }
+
+    /// Ends the probe round or the watch that an ack belongs to.
+    pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
+        self.running.retain(|it| !it.has_sequence(sequence));
+        let index = self.watched.iter().position(|it| it.sequence == sequence);
+        if let Some(target) = index.and_then(|index| self.watched.remove(index)) {
+            report(step, target, true);
+        }
+    }
+
+    /// Handles a refused TCP ping. Without a closed connection it proves nothing, because a local
+    /// packet filter may refuse all streams.
+    pub(super) fn on_stream_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
+        let is_conclusive = |it: &ProbeRound| it.disconnected && it.target.sequence == sequence;
+        if let Some(index) = self.running.iter().position(is_conclusive) {
+            report(step, self.running.remove(index).target, false);
+        }
+    }
+
+    /// Returns how many nacks form a majority of the probers together with this one; at least one.
+    fn nacks_needed(&self) -> usize {
+        (self.probers.len() / 2).max(1)
+    }
+}
+
+fn report(step: &mut StepContext<'_>, target: Target, reachable: bool) {
+    let node = target.name;
+    step.notify(Event::Reachability(&Reachability { node, reachable }));
+}
+
+impl Swim {
+    pub(super) fn handle_fast_probe_input(&mut self, now: Time, input: FastProbeInput) {
+        match input {
+            FastProbeInput::SetProbers(names) => self.fast_prober.probers = names,
+            FastProbeInput::Disconnected(name) => self.queue_round(now, &name, true),
+            FastProbeInput::Watch(names) => self.set_watched(now, names),
+        }
+    }
+
+    /// Starts a probe round for a node that has missed a ping, if this node is a prober.
+    pub(super) fn request_probe_round(&mut self, now: Time, name: &str) {
+        // Every suspect has had a round already. Repeats must not delay the rounds for other nodes.
+        let is_suspect = matches!(self.find(name), Some((_, SwimState::Suspect, _)));
+        if !is_suspect || self.fast_prober.queued.is_empty() {
+            self.queue_round(now, name, false);
+        }
+    }
+
+    /// Chooses the prober to notify that `target` has missed a ping. Returns `None` if this node or
+    /// one of the helpers already chosen is a prober.
+    pub(super) fn prober_to_notify(&self, target: Slot, helpers: &[Slot]) -> Option<SocketAddr> {
+        let others = self.other_probers(target);
+        if self.is_prober() || others.iter().any(|slot| helpers.contains(slot)) {
+            return None;
+        }
+        // Sequence numbers start at a random value, which spreads the nodes across the probers.
+        self.round_robin_address(&others, usize::try_from(self.probes.sequence).ok()?)
+    }
+
+    /// Runs a beat if one is due.
+    pub(super) fn fast_probe_tick(&mut self, step: &mut StepContext<'_>) {
+        let Some(due) = self.fast_prober.next_beat.filter(|due| *due <= step.now) else {
+            return;
+        };
+        let mut running = std::mem::take(&mut self.fast_prober.running);
+        if step.now > due + self.beat_interval() * STARVED_BEATS {
+            // Restart the rounds: acks may still be in the socket, or the whole host may have been
+            // paused.
+            for round in &mut running {
+                round.beat = 0;
+            }
+        }
+        let queued = &mut self.fast_prober.queued;
+        running.extend(queued.drain(..queued.len().min(MAX_RUNNING_ROUNDS - running.len())));
+        running.retain_mut(|round| self.advance_round(step, round));
+        self.ping_watched(step);
+
+        let next = step.now + self.beat_interval();
+        let prober = &mut self.fast_prober;
+        let is_idle = running.is_empty() && prober.queued.is_empty() && prober.watched.is_empty();
+        prober.next_beat = (!is_idle).then_some(next);
+        prober.running = running;
+        prober.beats = prober.beats.wrapping_add(1);
+    }
+
+    /// Queues a round for a live node, unless it already has one or this node is not a prober.
+    fn queue_round(&mut self, now: Time, name: &str, disconnected: bool) {
+        let Some((slot, record)) = self.members.by_name(name) else {
+            return;
+        };
+        if slot == LOCAL_SLOT || !record.is_live() || !self.is_prober() {
+            return;
+        }
+        let prober = &mut self.fast_prober;
+        let mut all = prober.running.iter_mut().chain(&mut prober.queued);
+        if let Some(round) = all.find(|it| *it.target.name == *name) {
+            round.disconnected |= disconnected;
+            return;
+        }
+        let round = ProbeRound {
+            target: Target {
+                name: record.node.name.clone(),
+                sequence: self.probes.next_sequence(),
+            },
+            disconnected,
+            beat: 0,
+            helpers: Vec::new(),
+        };
+        // Closed connections go first, because their rounds usually take a single beat.
+        let index = if disconnected { 0 } else { prober.queued.len() };
+        prober.queued.insert(index, round);
+        prober.queued.truncate(MAX_QUEUED_ROUNDS);
+        prober.next_beat.get_or_insert(now);
+    }
+
+    /// Runs one beat of a round. Returns whether the round continues.
+    fn advance_round(&mut self, step: &mut StepContext<'_>, round: &mut ProbeRound) -> bool {
+        let beat = round.beat;
+        round.beat += 1;
+        let Some((slot, address)) = self.locate(&round.target) else {
+            return false;
+        };
+        if beat >= DECISION_BEAT && round.nacks() >= self.fast_prober.nacks_needed() {
+            report(step, round.target.clone(), false);
+            return false;
+        }
+        self.ping_directly(step, &round.target, address);
+        if beat == 0 && round.disconnected {
+            // A refusal is immediate. A dying process may still accept this stream and refuse the
+            // next.
+            self.ping_by_stream(step, &round.target, 1);
+        }
+        if STREAM_BEATS.contains(&beat) {
+            self.ping_by_stream(step, &round.target, DECISION_BEAT - beat);
+        }
+        if beat == *HELPER_BEATS.start() {
+            round.helpers = self.choose_helpers(step.now, slot);
+        }
+        if HELPER_BEATS.contains(&beat) {
+            for helper in &round.helpers {
+                let request = IndirectPing {
+                    sequence: helper.sequence,
+                    nack: true,
+                    ..indirect_ping(&round.target, address)
+                };
+                self.send_bare(step, helper.address, &Message::IndirectPing(request));
+            }
+        }
+        beat < LAST_BEAT
+    }
+
+    fn choose_helpers(&mut self, now: Time, target: Slot) -> Vec<Helper> {
+        let mut slots = self.other_probers(target);
+        if self.fast_prober.probers.len() == 1 {
+            self.choose_alive(now, FALLBACK_HELPERS, Some(target));
+            slots.clone_from(&self.buffers.chosen);
+        }
+        let records = slots.into_iter().filter_map(|slot| self.members.get(slot));
+        let helpers = records.map(|record| Helper {
+            address: record.node.address,
+            sequence: self.probes.next_sequence(),
+            nacked: false,
+        });
+        helpers.collect()
+    }
+
+    /// Replaces the watched nodes. Those that remain keep their position and sequence number.
+    fn set_watched(&mut self, now: Time, names: Vec<Name>) {
+        let prober = &mut self.fast_prober;
+        let mut new: HashSet<Name> = names.iter().cloned().collect();
+        prober.watched.retain(|target| new.remove(&target.name));
+        for name in names.into_iter().filter(|name| new.contains(name)) {
+            let sequence = self.probes.next_sequence();
+            prober.watched.push_front(Target { name, sequence });
+            prober.next_beat.get_or_insert(now);
+        }
+    }
+
+    /// Pings the next batch of watched nodes, directly and through one other prober.
+    fn ping_watched(&mut self, step: &mut StepContext<'_>) {
+        let watched = &mut self.fast_prober.watched;
+        let batch: Vec<_> = watched.iter().take(WATCHED_PER_BEAT).cloned().collect();
+        watched.rotate_left(batch.len());
+        let beats = self.fast_prober.beats;
+        for target in &batch {
+            let Some((slot, address)) = self.locate(target) else {
+                continue;
+            };
+            self.ping_directly(step, target, address);
+            if let Some(helper) = self.round_robin_address(&self.other_probers(slot), beats) {
+                let request = Message::IndirectPing(indirect_ping(target, address));
+                self.send_bare(step, helper, &request);
+            }
+        }
+        // Open at most one stream per beat, for nodes that UDP does not reach.
+        let draw_range = batch.len().max(WATCHED_STREAM_BEATS);
+        if let Some(target) = batch.get(self.random.random_range(0..draw_range)) {
+            self.ping_by_stream(step, target, BEATS_PER_TIMEOUT);
+        }
+    }
+
+    fn ping_directly(&mut self, step: &mut StepContext<'_>, target: &Target, address: SocketAddr) {
+        let ping = Ping {
+            sequence: target.sequence,
+            node: &target.name,
+            source: None,
+        };
+        self.send_bare(step, address, &Message::Ping(ping));
+    }
+
+    fn ping_by_stream(&self, step: &mut StepContext<'_>, target: &Target, beats: u32) {
+        if let Some((_, record)) = self.members.by_name(&target.name)
+            && max_protocol_version(record) >= STREAM_PING_SINCE
+        {
+            step.actions.requests.push(StreamRequest::Ping {
+                to: record.node.address,
+                node: target.name.clone(),
+                sequence: target.sequence,
+                deadline: step.now + self.beat_interval() * beats,
+            });
+        }
+    }
+
+    /// Sends a message without broadcasts, which would waste their retransmits on a dead node.
+    fn send_bare(
+        &mut self,
+        step: &mut StepContext<'_>,
+        address: SocketAddr,
+        message: &Message<'_>,
+    ) {
+        let is_member = false;
+        self.send(step, Recipient { address, is_member }, message);
+    }
+
+    /// Returns a target's slot and current address, or `None` once it is dead or has left.
+    fn locate(&self, target: &Target) -> Option<(Slot, SocketAddr)> {
+        let (slot, record) = self.members.by_name(&target.name)?;
+        record.is_live().then_some((slot, record.node.address))
+    }
+
+    fn is_prober(&self) -> bool {
+        self.fast_prober.probers.contains(&self.own().name)
+    }
+
+    /// Returns the live probers other than this node and `target`.
+    fn other_probers(&self, target: Slot) -> Vec<Slot> {
+        let names = self.fast_prober.probers.iter();
+        let known = names.filter_map(|name| self.members.by_name(name));
+        let others =
+            known.filter(|(slot, it)| ![LOCAL_SLOT, target].contains(slot) && it.is_live());
+        others.map(|(slot, _)| slot).collect()
+    }
+
+    fn round_robin_address(&self, slots: &[Slot], step: usize) -> Option<SocketAddr> {
+        let slot = slots.get(step.checked_rem(slots.len())?)?;
+        Some(self.members.get(*slot)?.node.address)
+    }
+
+    fn beat_interval(&self) -> Duration {
+        MIN_BEAT_INTERVAL.max(self.config.probe_timeout / BEATS_PER_TIMEOUT)
+    }
+}
+
+/// Builds a prober's indirect ping. It names no source, which is how a helper distinguishes it from
+/// a regular probe and avoids starting a round of its own.
+fn indirect_ping(target: &Target, address: SocketAddr) -> IndirectPing<'_> {
+    IndirectPing {
+        sequence: target.sequence,
+        target: address,
+        node: &target.name,
+        nack: false,
+        source: None,
+    }
+}

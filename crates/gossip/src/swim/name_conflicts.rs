@@ -1,0 +1,397 @@
+//! Resolves claims on a known name from a different address. The claimant may be the same node
+//! restarted elsewhere, a replacement machine, or a second node given the name by mistake.
+//!
+//! The current holder is pinged. If its host refuses the connection, or nothing arrives for a
+//! second, the claim succeeds immediately. If it acks, the claimant is rejected and each side is
+//! told about the other. A rejected claim is retained for a while, and reconsidered when the holder
+//! stops responding.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::delegate::StepContext;
+use super::gossip::Recipient;
+use super::members::{LOCAL_SLOT, NodeRecord, Slot};
+use super::{Event, Name, Node, Swim};
+use crate::actions::{StreamRequest, Time};
+use crate::wire::{Accusation, Message};
+
+/// Maximum number of tracked claims. Further claimants must try again later.
+const MAX_CLAIMS: usize = 256;
+/// Minimum time to wait for the holder's ack before a claim succeeds.
+const MIN_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum interval between pings of the holder for one claim.
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
+/// A claim renewed within this time succeeds as soon as the holder is gone.
+const FRESH_CLAIM_AGE: Duration = Duration::from_secs(60);
+/// How long a rejected claim is retained.
+const CLAIM_TTL: Duration = Duration::from_secs(10 * 60);
+/// Minimum interval between conflict notifications for one claim.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A claim on a name that another node holds.
+#[derive(Clone, Debug)]
+struct Claim {
+    /// The claimant.
+    node: Node,
+    incarnation: u32,
+    /// When the claim was last made.
+    last_claimed: Time,
+    /// When the holder was last pinged.
+    last_pinged: Time,
+    /// The sequence number and deadline of the ping in flight.
+    pending_ping: Option<(u32, Time)>,
+    /// Whether the holder has acked.
+    rejected: bool,
+    /// Whether a node with this name, possibly the claimant, has since announced a leave.
+    withdrawn: bool,
+    /// Suppresses conflict notifications until this time.
+    quiet_until: Time,
+}
+
+/// A liveness check of a node whose ID, rather than its name, is now used by another.
+#[derive(Clone, Debug)]
+struct Challenge {
+    name: Name,
+    sequence: u32,
+    deadline: Time,
+}
+
+/// All claims, keyed by name and claimant address, and all challenges, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct NameClaims {
+    all: BTreeMap<(Name, SocketAddr), Claim>,
+    challenges: Vec<Challenge>,
+}
+
+impl NameClaims {
+    /// Returns the earliest deadline of any ping in flight.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        let pending = self.all.values().filter_map(|claim| claim.pending_ping);
+        let challenges = self.challenges.iter().map(|challenge| challenge.deadline);
+        pending.map(|(_, until)| until).chain(challenges).min()
+    }
+
+    /// Extends all running deadlines by `time`.
+    pub(super) fn postpone(&mut self, time: Duration) {
+        let pending = self
+            .all
+            .values_mut()
+            .filter_map(|it| it.pending_ping.as_mut());
+        let challenges = self
+            .challenges
+            .iter_mut()
+            .map(|challenge| &mut challenge.deadline);
+        for until in pending.map(|(_, until)| until).chain(challenges) {
+            *until += time;
+        }
+    }
+
+    /// Whether a node at `ip` was denied `name` because its holder responds.
+    pub(super) fn is_rejected(&self, name: &str, ip: IpAddr) -> bool {
+        let mut claims = self.all.values();
+        claims.any(|claim| {
+            claim.rejected && *claim.node.name == *name && claim.node.address.ip() == ip
+        })
+    }
+
+    /// Expires old claims if the table is full. Returns whether another claim fits.
+    fn ensure_capacity(&mut self, now: Time) -> bool {
+        if self.all.len() >= MAX_CLAIMS {
+            self.expire(now);
+        }
+        self.all.len() < MAX_CLAIMS
+    }
+
+    fn expire(&mut self, now: Time) {
+        self.all.retain(|_, claim| {
+            claim.pending_ping.is_some() || now.saturating_sub(claim.last_claimed) <= CLAIM_TTL
+        });
+    }
+
+    fn find(&self, sequence: u32) -> Option<(Name, SocketAddr)> {
+        let is_pending = |claim: &Claim| claim.pending_ping.is_some_and(|(it, _)| it == sequence);
+        let mut claims = self.all.iter();
+        claims.find_map(|(key, claim)| is_pending(claim).then(|| key.clone()))
+    }
+
+    /// Removes the challenge with this ping sequence number and returns the node's name.
+    fn take_challenge(&mut self, sequence: u32) -> Option<Name> {
+        let index =
+            (self.challenges.iter()).position(|challenge| challenge.sequence == sequence)?;
+        Some(self.challenges.remove(index).name)
+    }
+}
+
+impl Swim {
+    /// Handles a node that claims the name in `slot` from a different address. It gets the name
+    /// immediately if the holder is dead or has left. Otherwise the holder is pinged first.
+    pub(super) fn on_name_claim(
+        &mut self,
+        step: &mut StepContext<'_>,
+        slot: Slot,
+        node: Node,
+        incarnation: u32,
+    ) {
+        if !self.members.get(slot).is_some_and(NodeRecord::is_live) {
+            return self.replace_holder(step, slot, &node, incarnation);
+        }
+        let key = (node.name.clone(), node.address);
+        let now = step.now;
+        if let Some(claim) = self.name_claims.all.get_mut(&key) {
+            claim.node = node;
+            claim.incarnation = incarnation;
+            claim.last_claimed = now;
+            claim.withdrawn = false;
+            if claim.pending_ping.is_some()
+                || now.saturating_sub(claim.last_pinged) < MIN_PING_INTERVAL
+            {
+                return;
+            }
+        } else if self.name_claims.ensure_capacity(now) {
+            let claim = Claim {
+                node,
+                incarnation,
+                last_claimed: now,
+                last_pinged: now,
+                pending_ping: None,
+                rejected: false,
+                withdrawn: false,
+                quiet_until: now,
+            };
+            self.name_claims.all.insert(key.clone(), claim);
+        } else {
+            return;
+        }
+        self.ping_holder(step, slot, &key);
+    }
+
+    /// Pings the holder of the name over UDP and TCP. Either ack is enough.
+    fn ping_holder(&mut self, step: &mut StepContext<'_>, slot: Slot, key: &(Name, SocketAddr)) {
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        let (name, address) = (record.node.name.clone(), record.node.address);
+        let (sequence, until) = self.ping_udp_and_tcp(step, &name, address);
+        if let Some(claim) = self.name_claims.all.get_mut(key) {
+            claim.last_pinged = step.now;
+            claim.pending_ping = Some((sequence, until));
+        }
+    }
+
+    /// Checks whether a known node is still alive, because another node now has its ID.
+    pub(super) fn challenge(&mut self, step: &mut StepContext<'_>, name: &str) {
+        let known = self.members.by_name(name);
+        let Some((slot, record)) = known.filter(|(_, record)| record.is_live()) else {
+            return;
+        };
+        if slot == LOCAL_SLOT || self.name_claims.challenges.len() >= MAX_CLAIMS {
+            return;
+        }
+        let (name, address) = (record.node.name.clone(), record.node.address);
+        let (sequence, deadline) = self.ping_udp_and_tcp(step, &name, address);
+        let challenge = Challenge {
+            name,
+            sequence,
+            deadline,
+        };
+        self.name_claims.challenges.push(challenge);
+    }
+
+    /// Pings a node over UDP and TCP. Returns the ping's sequence number and deadline.
+    fn ping_udp_and_tcp(
+        &mut self,
+        step: &mut StepContext<'_>,
+        name: &Name,
+        address: SocketAddr,
+    ) -> (u32, Time) {
+        let sequence = self.probes.next_sequence();
+        let deadline = step.now + MIN_HOLDER_TIMEOUT.max(self.config.probe_timeout * 2);
+        step.actions.requests.push(StreamRequest::Ping {
+            to: address,
+            node: name.clone(),
+            sequence,
+            deadline,
+        });
+        let own = self.own().clone();
+        self.send(step, Recipient::member(address), &own.ping(name, sequence));
+        (sequence, deadline)
+    }
+
+    /// Handles an ack that belongs to no probe. If it is from the holder of a claimed name, rejects
+    /// the claim and tells each side about the other, so that both log the conflict.
+    pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
+        self.name_claims.take_challenge(sequence);
+        let Some(key) = self.name_claims.find(sequence) else {
+            return;
+        };
+        let known = self.members.by_name(&key.0);
+        let known = known.map(|(_, record)| record.clone());
+        // Peers may still gossip the node's previous address, which is not a conflict.
+        let Some(known) = known.filter(|known| known.previous_address.as_deref() != Some(&key.1))
+        else {
+            self.name_claims.all.remove(&key);
+            return;
+        };
+        let Some(claim) = self.name_claims.all.get_mut(&key) else {
+            return;
+        };
+        claim.pending_ping = None;
+        claim.rejected = true;
+        if claim.quiet_until > step.now {
+            return;
+        }
+        claim.quiet_until = step.now + NOTIFY_INTERVAL;
+        let claim = claim.clone();
+        step.notify(Event::Conflict {
+            known: &known.node,
+            other: claim.node.address,
+        });
+        for (address, node, incarnation) in [
+            (known.node.address, &claim.node, claim.incarnation),
+            (claim.node.address, &known.node, known.incarnation),
+        ] {
+            let is_member = false;
+            let alive = Message::Alive(node.alive(incarnation));
+            self.send(step, Recipient { address, is_member }, &alive);
+        }
+    }
+
+    /// Handles a refused TCP connection to a name's holder or a challenged node, which means that
+    /// it is gone.
+    pub(super) fn on_holder_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
+        if let Some(key) = self.name_claims.find(sequence) {
+            self.grant_claim(step, &key);
+        } else if let Some(name) = self.name_claims.take_challenge(sequence) {
+            self.challenge_failed(step, &name);
+        }
+    }
+
+    /// Declares a challenged node dead.
+    fn challenge_failed(&mut self, step: &mut StepContext<'_>, name: &Name) {
+        if let Some(slot) = self.members.find(name) {
+            self.declare_dead(step, slot);
+        }
+    }
+
+    /// Resolves the claims and challenges whose pings have timed out.
+    pub(super) fn claim_tick(&mut self, step: &mut StepContext<'_>) {
+        self.name_claims.expire(step.now);
+        while let Some(key) = (self.name_claims.all.iter()).find_map(|(key, claim)| {
+            let timed_out = claim
+                .pending_ping
+                .is_some_and(|(_, until)| until <= step.now);
+            timed_out.then(|| key.clone())
+        }) {
+            self.grant_claim(step, &key);
+        }
+        while let Some(challenge) =
+            (self.name_claims.challenges.first()).filter(|it| it.deadline <= step.now)
+        {
+            let name = challenge.name.clone();
+            self.name_claims.challenges.remove(0);
+            self.challenge_failed(step, &name);
+        }
+    }
+
+    /// Whether another node was recently denied this name and may still be using it.
+    pub(super) fn is_disputed(&self, name: &str) -> bool {
+        let mut claims = self.name_claims.all.values();
+        claims.any(|claim| claim.rejected && *claim.node.name == *name)
+    }
+
+    /// Reconsiders the rejected claims on the name of a node that has stopped responding.
+    pub(super) fn reconsider_claims(&mut self, step: &mut StepContext<'_>, slot: Slot) {
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        let (name, live) = (record.node.name.clone(), record.is_live());
+        let is_fresh =
+            |claim: &Claim| step.now.saturating_sub(claim.last_claimed) <= FRESH_CLAIM_AGE;
+        let newest = (self.name_claims.all.iter())
+            .filter(|((claimed, _), claim)| {
+                *claimed == name
+                    && claim.pending_ping.is_none()
+                    && !claim.withdrawn
+                    && is_fresh(claim)
+            })
+            .max_by_key(|(_, claim)| claim.last_claimed)
+            .map(|(key, _)| key.clone());
+        match newest {
+            Some(key) if live => self.ping_holder(step, slot, &key),
+            Some(key) => self.grant_claim(step, &key),
+            None => {}
+        }
+    }
+
+    /// Withdraws all claims on a disputed name after a leave, which may have come from a rejected
+    /// claimant.
+    pub(super) fn withdraw_claims(&mut self, name: &str) {
+        let claims = self.name_claims.all.values_mut();
+        for claim in claims.filter(|claim| *claim.node.name == *name) {
+            claim.withdrawn = true;
+        }
+    }
+
+    /// Transfers a name to its claimant.
+    fn grant_claim(&mut self, step: &mut StepContext<'_>, key: &(Name, SocketAddr)) {
+        let holder_is_live =
+            (self.members.by_name(&key.0)).is_some_and(|(_, record)| record.is_live());
+        if let Some(claim) = self
+            .name_claims
+            .all
+            .get_mut(key)
+            .filter(|it| it.rejected && holder_is_live)
+        {
+            // The holder acked earlier, so it may only be restarting. The claim is reconsidered
+            // once the pool declares it dead.
+            claim.pending_ping = None;
+            return;
+        }
+        let Some(claim) = self.name_claims.all.remove(key) else {
+            return;
+        };
+        if let Some(slot) = self.members.find(&key.0) {
+            self.replace_holder(step, slot, &claim.node, claim.incarnation);
+        }
+    }
+
+    /// Replaces the holder of a name with `node`.
+    fn replace_holder(
+        &mut self,
+        step: &mut StepContext<'_>,
+        slot: Slot,
+        node: &Node,
+        incarnation: u32,
+    ) {
+        let Some(known) = self.members.get(slot) else {
+            return;
+        };
+        let (old_address, old_incarnation) = (known.node.address, known.incarnation);
+        self.name_claims
+            .all
+            .remove(&(node.name.clone(), node.address));
+        if old_address == node.address {
+            return;
+        }
+        tracing::info!(
+            "{} moved to {}: its old address {old_address} no longer responds",
+            node.name,
+            node.address
+        );
+        self.accept_alive(step, slot, node.clone(), &node.alive(incarnation));
+        if incarnation > old_incarnation {
+            return;
+        }
+        // Stale gossip about the old node must not count against the new one. Suspect it at the old
+        // incarnation, so that it refutes with a higher one.
+        let own = self.own().name.clone();
+        let suspect = Message::Suspect(Accusation {
+            incarnation: old_incarnation,
+            node: &node.name,
+            from: &own,
+        });
+        self.send(step, Recipient::member(node.address), &suspect);
+    }
+}

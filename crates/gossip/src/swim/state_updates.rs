@@ -1,0 +1,343 @@
+//! Handles alive, suspect and dead messages. The highest incarnation wins, and only a node itself
+//! may increase its incarnation.
+
+use std::sync::Arc;
+
+use super::delegate::StepContext;
+use super::members::{LOCAL_SLOT, NodeRecord, Slot};
+use super::suspicion::Suspicion;
+use super::{Event, LeavePhase, MAX_META_BYTES, Node, SuspicionBounds, Swim, SwimError, SwimState};
+use crate::actions::Time;
+use crate::wire::{Accusation, Alive, Message, Versions, is_valid_name};
+
+/// The range of incarnations reserved above anything a peer may claim freely, so that a node can
+/// refute even the highest claim.
+const INCARNATION_HEADROOM: u32 = 1 << 20;
+
+/// The highest incarnation that a peer may claim for a node. Lower claims are refuted however far
+/// ahead they are, because others may believe them and would consider the node dead.
+const MAX_CLAIMED_INCARNATION: u32 = u32::MAX - INCARNATION_HEADROOM;
+
+/// How far a claim within the reserved range may exceed the known incarnation. Only an attack leads
+/// there, and the node itself advances in steps of one.
+const MAX_INCARNATION_STEP: u32 = 1_024;
+
+/// The worst Lifeguard local health score.
+const MAX_HEALTH_SCORE: u32 = 7;
+
+impl Swim {
+    /// Handles an alive message.
+    pub(super) fn on_alive(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>) {
+        let Some(address) = self.validate_alive(alive) else {
+            return;
+        };
+        let alive = Alive { address, ..*alive };
+        let known = self.members.by_name(alive.node);
+        let own = known.is_some_and(|(slot, _)| slot == LOCAL_SLOT);
+        if own && self.leaving != LeavePhase::NotLeaving {
+            return;
+        }
+        let mut moved = false;
+        if let Some((_, record)) = known {
+            moved = record.node.address != address;
+            if !moved && !own && alive.incarnation <= record.incarnation {
+                return; // Nothing new. This is the most common case.
+            }
+        } else if alive.incarnation == 0 || alive.incarnation > MAX_CLAIMED_INCARNATION {
+            return;
+        }
+        if let Some((slot, _)) = known
+            && !self.is_plausible(step.now, slot, "alive", alive.incarnation)
+        {
+            return;
+        }
+        let known = self.members.by_name(alive.node);
+        if own {
+            return self.on_alive_about_self(step, &alive, moved);
+        }
+        let node = Node {
+            name: known.map_or_else(|| alive.node.into(), |(_, r)| r.node.name.clone()),
+            address,
+            // Share the stored meta if it is unchanged.
+            meta: known
+                .map(|(_, record)| &record.node.meta)
+                .filter(|meta| ***meta == *alive.meta)
+                .map_or_else(|| alive.meta.into(), Arc::clone),
+            versions: alive.versions,
+        };
+        let known = known.map(|(slot, _)| slot);
+        if let Err(error) = step.delegate.check_node(&node, SwimState::Alive) {
+            step.notify(Event::Rejected {
+                node: alive.node,
+                address,
+                reason: &error,
+            });
+            return;
+        }
+        if let Some(slot) = known
+            && moved
+        {
+            return self.on_name_claim(step, slot, node, alive.incarnation);
+        }
+        let Some(slot) = known.or_else(|| self.insert_node(step.now, &node)) else {
+            return;
+        };
+        self.accept_alive(step, slot, node, &alive);
+    }
+
+    /// Validates an alive message and returns its address; `None` if it is unusable.
+    fn validate_alive(&self, alive: &Alive<'_>) -> Option<std::net::SocketAddr> {
+        let Versions([min, max, ..]) = alive.versions;
+        let address = self.normalize_address(alive.address)?;
+        let valid = is_valid_name(alive.node)
+            && alive.meta.len() <= MAX_META_BYTES
+            && min != 0
+            && min <= max;
+        valid.then_some(address)
+    }
+
+    /// Handles an alive message about this node. Unless it is an echo, it comes from an earlier run
+    /// or from another node and must be contested.
+    fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>, moved: bool) {
+        let own = self.members.own();
+        if moved {
+            step.notify(Event::Conflict {
+                known: &own.node,
+                other: alive.address,
+            });
+            return;
+        }
+        // Peers are gossiping this node's own address under its name.
+        self.displaced = false;
+        let same = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
+        if alive.incarnation < own.incarnation || (alive.incarnation == own.incarnation && same) {
+            return;
+        }
+        self.refute(alive.incarnation);
+    }
+
+    /// Inserts a new node, evicting a dead or left one if needed. Returns `None` if the table is
+    /// full of live nodes.
+    fn insert_node(&mut self, now: Time, node: &Node) -> Option<Slot> {
+        if self.members.len() >= self.config.max_nodes && !self.members.remove_oldest_gone() {
+            if self.may_log(now) {
+                let limit = self.config.max_nodes;
+                tracing::warn!(node = %node.name, limit, "the pool is full: node ignored");
+            }
+            return None;
+        }
+        Some(self.members.insert(node.clone(), now, &mut self.random))
+    }
+
+    pub(super) fn accept_alive(
+        &mut self,
+        step: &mut StepContext<'_>,
+        slot: Slot,
+        node: Node,
+        alive: &Alive<'_>,
+    ) {
+        let Some(record) = self.members.get_mut(slot) else {
+            return;
+        };
+        let was_live = record.is_live();
+        let moved = record.node.address != node.address;
+        let updated = moved || record.node.meta != node.meta;
+        if moved {
+            record.previous_address = Some(Box::new(record.node.address));
+        }
+        record.incarnation = alive.incarnation;
+        record.node = node;
+        self.members.set_state(slot, SwimState::Alive, step.now);
+        self.broadcast(slot, &Message::Alive(*alive));
+        if let Some(record) = self.members.get(slot) {
+            match (was_live, updated) {
+                (false, _) => step.notify(Event::Joined(&record.node)),
+                (true, true) => step.notify(Event::Updated(&record.node)),
+                (true, false) => {}
+            }
+        }
+    }
+
+    /// Handles a suspect message.
+    pub(super) fn on_suspect(&mut self, step: &mut StepContext<'_>, accusation: &Accusation<'_>) {
+        let Some((slot, record)) = self.accused_record(step.now, "suspect", accusation) else {
+            return;
+        };
+        let state = record.state();
+        match self.members.confirm(slot, accusation.from) {
+            Some(true) => return self.broadcast(slot, &Message::Suspect(*accusation)),
+            Some(false) => return,
+            None if state != SwimState::Alive => return,
+            None if slot == LOCAL_SLOT => return self.refute(accusation.incarnation),
+            None => {}
+        }
+        self.failures.suspicions += 1;
+        self.request_probe_round(step.now, accusation.node);
+        self.broadcast(slot, &Message::Suspect(*accusation));
+        if let Some(record) = self.members.get_mut(slot) {
+            record.incarnation = accusation.incarnation;
+        }
+        let bounds = SuspicionBounds::new(&self.config, self.members.len());
+        let from = self.intern_name(accusation.from);
+        let suspicion = Suspicion::new(step.now, from, bounds);
+        self.members.suspect(slot, suspicion, step.now);
+        self.reconsider_claims(step, slot);
+    }
+
+    /// Handles a dead message. It is a leave if the node sent it about itself.
+    pub(super) fn on_dead(&mut self, step: &mut StepContext<'_>, accusation: &Accusation<'_>) {
+        let Some((slot, record)) = self.accused_record(step.now, "dead", accusation) else {
+            return;
+        };
+        if !record.is_live() {
+            return;
+        }
+        let is_leave = accusation.from == accusation.node;
+        if is_leave && slot != LOCAL_SLOT && self.is_disputed(accusation.node) {
+            // This may come from the rejected claimant. Probes will soon detect a real leave.
+            return self.withdraw_claims(accusation.node);
+        }
+        if slot == LOCAL_SLOT && self.leaving == LeavePhase::NotLeaving {
+            return self.refute(accusation.incarnation);
+        }
+        self.broadcast(slot, &Message::Dead(*accusation));
+        if let Some(record) = self.members.get_mut(slot) {
+            record.incarnation = accusation.incarnation;
+        }
+        let state = if is_leave {
+            SwimState::Left
+        } else {
+            SwimState::Dead
+        };
+        self.members.set_state(slot, state, step.now);
+        if let Some(record) = self.members.get(slot).filter(|_| slot != LOCAL_SLOT) {
+            step.notify(Event::Left(&record.node));
+            self.reconsider_claims(step, slot);
+        }
+    }
+
+    /// Broadcasts that a node is dead, or that this node is leaving. A live node will refute it.
+    pub(super) fn declare_dead(&mut self, step: &mut StepContext<'_>, slot: Slot) {
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        let (name, own) = (record.node.name.clone(), self.own().name.clone());
+        let accusation = Accusation {
+            incarnation: record.incarnation,
+            node: &name,
+            from: &own,
+        };
+        self.on_dead(step, &accusation);
+    }
+
+    /// Returns the accused node, unless it is unknown or the accusation is stale or invalid.
+    fn accused_record(
+        &mut self,
+        now: Time,
+        what: &'static str,
+        accusation: &Accusation<'_>,
+    ) -> Option<(Slot, &NodeRecord)> {
+        let (slot, record) = self.members.by_name(accusation.node)?;
+        if accusation.incarnation < record.incarnation
+            || !is_valid_name(accusation.from)
+            || !self.is_plausible(now, slot, what, accusation.incarnation)
+        {
+            return None;
+        }
+        Some((slot, self.members.get(slot)?))
+    }
+
+    /// Whether an incarnation is plausible. All nodes must use the same rule: a claim that peers
+    /// accept but the accused node ignores would never be refuted.
+    fn is_plausible(&mut self, now: Time, slot: Slot, what: &'static str, said: u32) -> bool {
+        let Some(record) = self.members.get(slot) else {
+            return false;
+        };
+        let limit =
+            MAX_CLAIMED_INCARNATION.max(record.incarnation.saturating_add(MAX_INCARNATION_STEP));
+        if said > limit {
+            let name = record.node.name.clone();
+            if self.may_log(now) {
+                tracing::warn!(node = %name, said, limit, "incarnation of {what} ignored");
+            }
+            return false;
+        }
+        true
+    }
+
+    /// Broadcasts an alive message with an incarnation above the accused one.
+    fn refute(&mut self, accused: u32) {
+        self.degrade_health(1);
+        let own = self.members.own().incarnation;
+        self.broadcast_alive(own.max(accused));
+    }
+
+    /// Advances this node's incarnation to one above `after` and broadcasts its state.
+    pub(super) fn broadcast_alive(&mut self, after: u32) {
+        let incarnation = after.saturating_add(1);
+        if let Some(record) = self.members.get_mut(LOCAL_SLOT) {
+            record.incarnation = incarnation;
+        }
+        let own = self.own().clone();
+        self.broadcast(LOCAL_SLOT, &Message::Alive(own.alive(incarnation)));
+    }
+
+    /// Replaces this node's meta and broadcasts it.
+    pub(super) fn update_meta(&mut self, meta: Arc<[u8]>) -> Result<(), SwimError> {
+        if meta.len() > MAX_META_BYTES {
+            let bytes = meta.len();
+            return Err(SwimError::MetaTooLarge { bytes });
+        }
+        if self.leaving != LeavePhase::NotLeaving {
+            return Ok(());
+        }
+        if let Some(record) = self.members.get_mut(LOCAL_SLOT) {
+            record.node.meta = meta;
+        }
+        self.broadcast_alive(self.members.own().incarnation);
+        Ok(())
+    }
+
+    /// Starts this node's departure.
+    pub(super) fn leave(&mut self, step: &mut StepContext<'_>) {
+        if self.leaving != LeavePhase::NotLeaving {
+            return;
+        }
+        self.leaving = LeavePhase::Broadcasting;
+        self.declare_dead(step, LOCAL_SLOT);
+        self.finish_leave_if(step, !self.members.has_live_peers());
+    }
+
+    /// Completes the departure if its broadcast has finished.
+    pub(super) fn finish_leave_if(&mut self, step: &mut StepContext<'_>, done: bool) {
+        if done && self.leaving == LeavePhase::Broadcasting {
+            self.leaving = LeavePhase::Done;
+            step.notify(Event::LeaveBroadcastDone);
+        }
+    }
+
+    /// Queues a broadcast about a node, replacing the previous one.
+    fn broadcast(&mut self, slot: Slot, message: &Message<'_>) {
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        let (name, buffer) = (record.node.name.clone(), &mut self.buffers.message);
+        buffer.clear();
+        message.encode(buffer);
+        self.queue.push(Some(name), buffer.as_slice().into());
+    }
+
+    /// Returns the table's shared copy of `name` if there is one, to avoid an allocation.
+    fn intern_name(&self, name: &str) -> super::Name {
+        let known = self.members.by_name(name);
+        known.map_or_else(|| name.into(), |(_, record)| record.node.name.clone())
+    }
+
+    /// Worsens the local health score.
+    pub(super) fn degrade_health(&mut self, delta: u32) {
+        self.health_score = self
+            .health_score
+            .saturating_add(delta)
+            .min(MAX_HEALTH_SCORE);
+    }
+}

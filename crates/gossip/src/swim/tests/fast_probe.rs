@@ -1,0 +1,232 @@
+//! Tests of probe rounds and watched nodes. `a` and `b` are the other probers, and `x` is the
+//! target.
+
+use super::*;
+use crate::wire::{Ack, IndirectPing, PingSource};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Creates a pool whose regular probes are too rare to interfere with a test.
+fn pool(probers: &[&str]) -> Fixture {
+    let config = SwimConfig {
+        probe_interval: SECOND * 1_000_000,
+        push_pull_interval: Duration::ZERO,
+        ..SwimConfig::lan()
+    };
+    let mut fixture = Fixture::configured(config, &["a", "b", "c", "d", "x"]);
+    fixture.fast_probe(FastProbeInput::SetProbers(names(probers)));
+    fixture
+}
+
+fn names(names: &[&str]) -> Vec<Name> {
+    names.iter().map(|name| (*name).into()).collect()
+}
+
+fn ack(sequence: u32) -> Message<'static> {
+    let payload = &[];
+    Message::Ack(Ack { sequence, payload })
+}
+
+/// How the network responds to this node. Each list names nodes.
+#[derive(Clone, Copy, Default)]
+struct Replies {
+    /// Nodes that ack direct and indirect pings.
+    acks: &'static [&'static str],
+    /// Nodes that nack indirect pings.
+    nacks: &'static [&'static str],
+    /// The result of each TCP ping.
+    stream: Option<fn(u32) -> Input<'static>>,
+}
+
+fn nacks(nacks: &'static [&'static str]) -> Replies {
+    Replies {
+        nacks,
+        ..Replies::default()
+    }
+}
+
+impl Fixture {
+    fn fast_probe(&mut self, input: FastProbeInput) {
+        self.handle(Input::FastProbe(input)).unwrap();
+    }
+
+    /// Delivers an indirect ping for `x` from node `c`, sent either by a regular probe or by a fast
+    /// prober.
+    fn receive_indirect_ping(&mut self, from_probe: bool) {
+        let source = PingSource {
+            address: address_of("c"),
+            node: "c",
+        };
+        self.receive(Message::IndirectPing(IndirectPing {
+            sequence: 1,
+            target: address_of("x"),
+            node: "x",
+            nack: false,
+            source: from_probe.then_some(source),
+        }));
+    }
+
+    /// Advances the clock by `time` while the network responds immediately. Returns the events.
+    fn run(&mut self, time: Duration, replies: Replies) -> Vec<String> {
+        let end = self.now + time;
+        while self.swim.deadline() <= end {
+            self.now = self.now.max(self.swim.deadline());
+            self.handle(Input::Tick).unwrap();
+            self.reply(replies);
+        }
+        self.now = end;
+        self.events()
+    }
+
+    fn reply(&mut self, replies: Replies) {
+        let actions = std::mem::take(&mut self.actions);
+        for (to, _, payload) in actions.packets() {
+            let is_in = |names: &[&str]| names.iter().any(|name| address_of(name) == to);
+            let sequence = match Message::decode(parts(payload)[0]).unwrap() {
+                Message::Ping(ping) => ping.sequence,
+                Message::IndirectPing(request) => request.sequence,
+                _ => continue,
+            };
+            if is_in(replies.acks) {
+                self.receive(ack(sequence));
+            } else if is_in(replies.nacks) {
+                self.receive(Message::Nack { sequence });
+            }
+        }
+        for request in actions.requests {
+            if let (StreamRequest::Ping { sequence, .. }, Some(reply)) = (request, replies.stream) {
+                self.handle(reply(sequence)).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn node_missed_by_majority_is_unreachable_after_600_ms_but_stays_alive() {
+    let mut fixture = pool(&["own", "a", "b"]);
+    fixture.receive_indirect_ping(true);
+    assert!(fixture.run(SECOND * 59 / 100, nacks(&["a"])).is_empty());
+    assert_eq!(fixture.run(SECOND / 100, nacks(&["a"])), ["unreachable x"]);
+    assert_eq!(fixture.state("x"), Some((SwimState::Alive, 1)));
+    assert!(
+        fixture.advance(SECOND * 5).is_empty(),
+        "the probe round is over"
+    );
+}
+
+#[test]
+fn suspicion_starts_a_probe_round() {
+    let mut fixture = pool(&["own", "a", "b"]);
+    fixture.receive(Message::Suspect(accusation("x", 1, "c")));
+    assert_eq!(fixture.run(SECOND, nacks(&["a"])), ["unreachable x"]);
+}
+
+#[test]
+fn unreachable_needs_a_majority_of_probers() {
+    let five = ["own", "a", "b", "c", "d"];
+    for (probers, replies, results) in [
+        (&five[..3], nacks(&[]), 0),
+        (&five[..3], nacks(&["c", "d"]), 0),
+        (&five[..], nacks(&["a"]), 0),
+        (&five[..], nacks(&["a", "d"]), 1),
+        (&five[..1], nacks(&[]), 0),
+        (&five[..1], nacks(&["a", "b", "c", "d"]), 1),
+        (&five[1..], nacks(&["a", "b", "c", "d"]), 0),
+    ] {
+        let mut fixture = pool(probers);
+        fixture.receive_indirect_ping(true);
+        let events = fixture.run(SECOND * 5, replies);
+        assert_eq!(events.len(), results, "{probers:?} {:?}", replies.nacks);
+        assert!(
+            fixture.advance(SECOND).is_empty(),
+            "the probe round is over"
+        );
+    }
+}
+
+/// Returns three ways to get an ack while `a` nacks: directly, through another prober, and over
+/// TCP.
+fn ack_paths() -> [Replies; 3] {
+    let mut ways = [nacks(&["a"]); 3];
+    ways[0].acks = &["x"];
+    ways[1].acks = &["b"];
+    ways[2].stream = Some(|sequence| Input::StreamAck { sequence });
+    ways
+}
+
+#[test]
+fn any_ack_ends_a_probe_round() {
+    for replies in ack_paths() {
+        let mut fixture = pool(&["own", "a", "b"]);
+        fixture.receive_indirect_ping(true);
+        assert!(fixture.run(SECOND * 5, replies).is_empty());
+    }
+}
+
+#[test]
+fn watched_node_is_reported_once_on_any_ack() {
+    for replies in ack_paths() {
+        let mut fixture = pool(&["own", "a", "b"]);
+        fixture.fast_probe(FastProbeInput::Watch(names(&["x"])));
+        assert!(fixture.run(SECOND * 5, nacks(&["a", "b"])).is_empty());
+        assert_eq!(fixture.run(SECOND * 20, replies), ["reachable x"]);
+    }
+}
+
+#[test]
+fn silent_watched_nodes_do_not_delay_others() {
+    let mut fixture = pool(&["own", "a", "b"]);
+    fixture.fast_probe(FastProbeInput::Watch(names(&["c", "x", "d"])));
+    fixture.run(SECOND, nacks(&[]));
+    let [directly, ..] = ack_paths();
+    assert_eq!(fixture.run(SECOND / 20, directly), ["reachable x"]);
+    fixture.fast_probe(FastProbeInput::Watch(Vec::new()));
+    assert!(fixture.advance(SECOND).is_empty());
+}
+
+#[test]
+fn refused_stream_is_conclusive_only_after_disconnect() {
+    let refuses = Replies {
+        stream: Some(|sequence| Input::StreamRefused { sequence }),
+        ..Replies::default()
+    };
+    let mut fixture = pool(&["own", "a", "b"]);
+    fixture.receive_indirect_ping(true);
+    assert!(fixture.run(SECOND * 5, refuses).is_empty());
+    fixture.fast_probe(FastProbeInput::Disconnected("x".into()));
+    assert_eq!(fixture.run(Duration::ZERO, refuses), ["unreachable x"]);
+}
+
+#[test]
+fn starved_prober_restarts_its_rounds() {
+    let mut fixture = pool(&["own", "a", "b"]);
+    fixture.receive_indirect_ping(true);
+    fixture.run(SECOND / 2, nacks(&["a"]));
+    fixture.now += SECOND / 2;
+    assert!(fixture.run(SECOND / 2, nacks(&["a"])).is_empty());
+    assert_eq!(fixture.run(SECOND / 5, nacks(&["a"])), ["unreachable x"]);
+}
+
+#[test]
+fn helper_starts_no_round_and_piggybacks_nothing() {
+    let mut fixture = pool(&["own", "a", "b"]);
+    fixture.receive(Message::Alive(alive("d", 2)));
+    fixture.receive_indirect_ping(false);
+    assert_eq!(fixture.sent()[0].2, ["ping x"]);
+    assert!(fixture.run(SECOND * 5, nacks(&["a", "b"])).is_empty());
+}
+
+#[test]
+fn missed_probe_notifies_one_prober() {
+    let all = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+    let mut fixture = Fixture::with_peers(&all);
+    fixture.fast_probe(FastProbeInput::SetProbers(names(&["a"])));
+    for _ in all {
+        let (target, sequence) = fixture.next_ping();
+        let sent = fixture.advance(SECOND / 2);
+        let requests = sent.iter().filter(|it| it.2[0].starts_with("ask"));
+        let notified = requests.filter(|it| it.0 == address_of("a")).count();
+        assert_eq!(notified, usize::from(&*target != "a"), "{sent:?}");
+        fixture.receive(ack(sequence));
+    }
+}

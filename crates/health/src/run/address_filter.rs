@@ -1,0 +1,185 @@
+//! Decides which addresses checks may reach.
+//!
+//! Cloud metadata services give credentials to any request from the host, and a check exposes its
+//! peer's response. So their addresses, and link-local addresses that are not the host's own, are
+//! blocked unless the configuration allows their network.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use arc_swap::ArcSwap;
+use nix::sys::socket::SockaddrStorage;
+
+use herald_types::Network;
+
+/// The configuration key that allows blocked networks.
+const ALLOW_KEY: &str = "check_allowed_networks";
+
+/// Link-local networks. They are blocked except for the host's own addresses, where a DNS cache may
+/// listen.
+const LINK_LOCAL: [Network; 2] = [
+    v4(Ipv4Addr::new(169, 254, 0, 0), 16),
+    v6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10),
+];
+
+/// Networks of cloud metadata services. They are blocked even on the host's own interfaces, where
+/// some of these services listen.
+const METADATA: [Network; 9] = [
+    // Most clouds; and credentials of containers and pods.
+    v4(Ipv4Addr::new(169, 254, 169, 0), 24),
+    v4(Ipv4Addr::new(169, 254, 170, 0), 24),
+    // Amazon: metadata, and credentials of pods.
+    v6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0), 32),
+    // Google.
+    v6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254), 128),
+    // Azure.
+    v4(Ipv4Addr::new(168, 63, 129, 16), 32),
+    // Alibaba.
+    v4(Ipv4Addr::new(100, 100, 100, 200), 32),
+    // Oracle: the legacy and the current service.
+    v4(Ipv4Addr::new(192, 0, 0, 192), 32),
+    v6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe), 128),
+    // Scaleway.
+    v6(Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42), 128),
+];
+
+const fn v4(address: Ipv4Addr, prefix: u8) -> Network {
+    let address = IpAddr::V4(address);
+    Network { address, prefix }
+}
+
+const fn v6(address: Ipv6Addr, prefix: u8) -> Network {
+    let address = IpAddr::V6(address);
+    Network { address, prefix }
+}
+
+/// Blocks link-local and metadata addresses, except in explicitly allowed networks.
+#[derive(Debug, Default)]
+pub(super) struct AddressFilter {
+    allowed: ArcSwap<Vec<Network>>,
+}
+
+impl AddressFilter {
+    /// Replaces the list of allowed networks.
+    pub(super) fn set_allowed(&self, networks: Vec<Network>) {
+        self.allowed.store(networks.into());
+    }
+
+    /// Removes the addresses that checks may not reach.
+    ///
+    /// # Errors
+    /// All addresses are blocked. The message names the first one, and the key that allows it.
+    pub(super) fn retain_allowed(
+        &self,
+        mut addresses: Vec<SocketAddr>,
+    ) -> Result<Vec<SocketAddr>, String> {
+        let first = addresses.first().copied();
+        addresses.retain(|address| self.is_allowed(address.ip()));
+        match first {
+            Some(address) if addresses.is_empty() => Err(format!(
+                "dial tcp {address}: checks do not reach link-local addresses and metadata services \
+                 of clouds, unless {ALLOW_KEY} has their network"
+            )),
+            _ => Ok(addresses),
+        }
+    }
+
+    fn is_allowed(&self, ip: IpAddr) -> bool {
+        !is_blocked(ip, is_local_address) || self.allowed.load().iter().any(|it| it.contains(ip))
+    }
+}
+
+fn is_blocked(ip: IpAddr, is_local: impl Fn(IpAddr) -> bool) -> bool {
+    let within = |network: &Network| network.contains(ip);
+    METADATA.iter().any(within) || (LINK_LOCAL.iter().any(within) && !is_local(ip))
+}
+
+/// Returns whether a local interface currently has the address, or `false` if the lookup fails.
+fn is_local_address(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    let has = |storage: SockaddrStorage| match ip {
+        IpAddr::V4(ip) => storage.as_sockaddr_in().is_some_and(|own| own.ip() == ip),
+        IpAddr::V6(ip) => storage.as_sockaddr_in6().is_some_and(|own| own.ip() == ip),
+    };
+    let found = nix::ifaddrs::getifaddrs();
+    found.is_ok_and(|mut found| found.any(|interface| interface.address.is_some_and(has)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_reachable(guard: &AddressFilter, ip: &str) -> bool {
+        let address = SocketAddr::new(ip.parse().unwrap(), 80);
+        guard.retain_allowed(vec![address]).is_ok()
+    }
+
+    #[test]
+    fn link_local_and_metadata_addresses_are_blocked() {
+        let guard = AddressFilter::default();
+        for ip in [
+            "169.254.169.254",
+            "169.254.0.1",
+            "::ffff:169.254.169.254",
+            "fe80::dead:1",
+            "febf::1",
+            "fd00:ec2::254",
+            "fd00:ec2::23",
+            "fd20:ce::254",
+            "168.63.129.16",
+            "100.100.100.200",
+            "::ffff:100.100.100.200",
+            "192.0.0.192",
+            "fd00:c1::a9fe:a9fe",
+            "fd00:42::42",
+        ] {
+            assert!(!is_reachable(&guard, ip), "{ip}");
+        }
+        for ip in [
+            "127.0.0.1",
+            "10.0.0.1",
+            "169.253.0.1",
+            "100.100.100.201",
+            "::1",
+            "fec0::1",
+            "fd00::1",
+        ] {
+            assert!(is_reachable(&guard, ip), "{ip}");
+        }
+    }
+
+    #[test]
+    fn own_link_local_addresses_are_allowed_except_metadata() {
+        let open = |ip: &str, own| !is_blocked(ip.parse().unwrap(), |_| own);
+        for ip in ["169.254.20.10", "::ffff:169.254.20.10", "fe80::1"] {
+            assert!(open(ip, true) && !open(ip, false), "{ip}");
+        }
+        for ip in ["169.254.169.254", "169.254.170.23", "fd00:ec2::23"] {
+            assert!(!open(ip, true), "{ip}");
+        }
+        for (ip, own) in [
+            ("127.0.0.1", true),
+            ("::ffff:127.0.0.1", true),
+            ("192.0.2.1", false),
+        ] {
+            assert_eq!(is_local_address(ip.parse().unwrap()), own, "{ip}");
+        }
+    }
+
+    #[test]
+    fn allowed_network_unblocks_only_its_addresses() {
+        let guard = AddressFilter::default();
+        guard.set_allowed(vec!["169.254.7.0/24".parse().unwrap()]);
+        assert!(is_reachable(&guard, "169.254.7.9"));
+        assert!(is_reachable(&guard, "::ffff:169.254.7.9"));
+        assert!(!is_reachable(&guard, "169.254.169.254"));
+        guard.set_allowed(Vec::new());
+        assert!(!is_reachable(&guard, "169.254.7.9"));
+    }
+
+    #[test]
+    fn only_blocked_addresses_are_removed() {
+        let [closed, open] = ["169.254.169.254:80", "127.0.0.1:80"].map(|a| a.parse().unwrap());
+        let admitted = AddressFilter::default().retain_allowed(vec![closed, open]);
+        assert_eq!(admitted, Ok(vec![open]));
+    }
+}

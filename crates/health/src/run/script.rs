@@ -1,0 +1,62 @@
+//! Script and OS service checks. Exit code 0 is passing, 1 is warning, anything else is critical.
+
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use herald_types::Status;
+
+use super::{RunContext, RunResult, passing, report};
+use crate::subprocess::Subprocess;
+
+/// The program that queries the service manager.
+const SERVICE_MANAGER: &str = "systemctl";
+
+pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
+    let exited = execute(run, args).await?;
+    let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
+    let output = match status.signal() {
+        Some(signal) if output.is_empty() => format!("ended by signal {signal}"),
+        _ => output,
+    };
+    Ok(report(
+        status_from_exit_code(status.code().map(i64::from)),
+        output,
+    ))
+}
+
+/// Checks an operating system service by querying the service manager.
+pub(super) async fn os_service(run: RunContext<'_>, name: &str) -> RunResult {
+    let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
+    let failed = |error| format!("no service manager to ask about service {name:?}: {error}");
+    let exited = execute(run, &args).await.map_err(failed)?;
+    let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
+    let state = output.trim();
+    if !status.success() {
+        return Err(format!("service {name:?} is not healthy: {state}"));
+    }
+    Ok(passing(format!("Service {name:?} is healthy: {state}")))
+}
+
+/// Returns the output of a check whose program exceeded `limit`.
+pub(super) fn timeout_message(limit: Duration) -> String {
+    format!("Timed out ({limit:?}) running check")
+}
+
+/// Maps an exit code to a status. `None` means that a signal killed the program.
+pub(super) fn status_from_exit_code(code: Option<i64>) -> Status {
+    match code {
+        Some(0) => Status::Passing,
+        Some(1) => Status::Warning,
+        _ => Status::Critical,
+    }
+}
+
+/// Runs a program and returns its exit status and output, or `None` on timeout.
+async fn execute(
+    run: RunContext<'_>,
+    args: &[String],
+) -> Result<Option<(ExitStatus, String)>, String> {
+    let end = Subprocess::spawn(args, &[])?.wait_with_output(&[], run.max_output_bytes);
+    run.deadline.within(end).await.transpose()
+}

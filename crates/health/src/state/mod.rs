@@ -1,0 +1,345 @@
+//! The state machine of one check.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_types::Status;
+
+use super::output;
+
+/// The timing, threshold and size limits of a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckLimits {
+    /// A TTL check turns critical after this long without a report. `None` for all other types.
+    pub ttl: Option<Duration>,
+    /// The check's service is deregistered after this long in critical state. `None` means never.
+    pub reap_after: Option<Duration>,
+    /// Maximum bytes of output retained. Default 4,096 (`check_output_max_size`).
+    pub max_output_bytes: usize,
+    /// Time between two runs; `None` for a check that does not run.
+    pub interval: Option<Duration>,
+    /// Consecutive successes before the check turns passing (or warning, if that is the result). 0
+    /// and 1 both mean the first. Default 0.
+    pub success_before_passing: u32,
+    /// Consecutive failures before it turns warning. The default, 0, skips the warning state.
+    pub failures_before_warning: u32,
+    /// Consecutive failures before it turns critical. 0 and 1 both mean the first. Default 0.
+    pub failures_before_critical: u32,
+}
+
+impl CheckLimits {
+    /// The limits of a check that never runs, expires or deregisters its service.
+    pub const NONE: Self = Self {
+        ttl: None,
+        reap_after: None,
+        max_output_bytes: 4_096,
+        interval: None,
+        success_before_passing: 0,
+        failures_before_warning: 0,
+        failures_before_critical: 0,
+    };
+}
+
+/// A check result: from a run, a service's own report, or TTL expiry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckResult {
+    /// The new status.
+    pub status: Status,
+    /// The output that is shown with it.
+    pub output: Box<str>,
+}
+
+/// An input to a check's state machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckInput {
+    /// The service reported its own status.
+    Report(CheckResult),
+    /// A run finished with this result, whose output is already truncated.
+    Finished(CheckResult),
+    /// A run ended without a result.
+    Abandoned,
+    /// The deadline from [`CheckMachine::next_deadline`] was reached.
+    Timer,
+}
+
+/// The actions that a [`CheckMachine`] requests from its driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckActions {
+    /// Publish this as the check's status and output.
+    pub report: Option<CheckResult>,
+    /// Deregister the check's service.
+    pub reap: bool,
+    /// Start a run, which was due at this instant.
+    pub run: Option<Instant>,
+}
+
+/// The state machine of one check. It is pure: the driver passes in the time, and asks when to call
+/// it next.
+#[derive(Debug)]
+pub struct CheckMachine {
+    limits: CheckLimits,
+    /// Output of the last report, without the TTL expiry message.
+    last_output: Box<str>,
+    expires: Option<Instant>,
+    critical_since: Option<Instant>,
+    /// The published status.
+    status: Status,
+    /// Whether a result has been published.
+    has_result: bool,
+    runs: RunState,
+}
+
+/// A check's scheduled runs and its counts of consecutive results.
+#[derive(Debug, Default)]
+struct RunState {
+    next: Option<Instant>,
+    /// An extra run before `next`, which does not shift the schedule.
+    early: Option<Instant>,
+    /// A run is in flight.
+    running: bool,
+    /// Another run starts as soon as the one in flight ends.
+    rerun: bool,
+    /// Consecutive successes.
+    successes: u32,
+    /// Consecutive failures.
+    failures: u32,
+}
+
+impl CheckMachine {
+    /// Creates a check with no result yet. The first report of a TTL check is due within its TTL.
+    ///
+    /// Time in critical state counts from now if the check was registered as critical, otherwise
+    /// from the first critical result: a check that has not run yet is no reason to deregister a
+    /// service.
+    pub fn new(now: Instant, limits: CheckLimits, initial_status: Option<Status>) -> Self {
+        let mut machine = Self {
+            limits,
+            last_output: Box::default(),
+            expires: None,
+            critical_since: None,
+            status: initial_status.unwrap_or(Status::Critical),
+            has_result: false,
+            runs: RunState::default(),
+        };
+        machine.redefine(now, limits);
+        if let Some(status) = initial_status {
+            machine.set_status(now, status);
+        }
+        machine
+    }
+
+    /// Restores the result from before a restart, and returns the result to publish now. A TTL
+    /// check stays valid until `until`, but at most one TTL from now. If that time has passed, it
+    /// expires unless it was already critical.
+    pub fn restore(
+        &mut self,
+        now: Instant,
+        before: CheckResult,
+        until: Option<Instant>,
+    ) -> CheckResult {
+        self.set_status(now, before.status);
+        self.has_result = true;
+        if self.is_ttl() {
+            let until = until.filter(|until| *until > now);
+            self.expires = match until {
+                Some(until) => self.expires.min(Some(until)),
+                None if before.status == Status::Critical => None,
+                None => Some(now),
+            };
+            if self.expires.is_some() {
+                self.last_output.clone_from(&before.output);
+            }
+        }
+        self.expire(now).unwrap_or(before)
+    }
+
+    /// Returns when a TTL check turns critical unless a report arrives first.
+    pub fn expires(&self) -> Option<Instant> {
+        self.expires
+    }
+
+    /// Applies the limits of a new definition and restarts the TTL. The status and the time spent
+    /// in it are preserved.
+    pub fn redefine(&mut self, now: Instant, limits: CheckLimits) {
+        self.limits = limits;
+        self.expires = limits.ttl.and_then(|ttl| now.checked_add(ttl));
+    }
+
+    /// Schedules the first run after `delay`, then one per interval, unless the check has no
+    /// interval. Forgets any run in flight and resets the result counts.
+    pub fn start_schedule(&mut self, now: Instant, delay: Duration) {
+        self.runs = RunState {
+            next: self.limits.interval.and_then(|_| now.checked_add(delay)),
+            ..RunState::default()
+        };
+    }
+
+    /// Returns whether the check is critical, which excludes its service from answers.
+    pub fn is_critical(&self) -> bool {
+        self.status == Status::Critical
+    }
+
+    /// Schedules an extra run at `at`, before the first regular one.
+    pub fn schedule_early_run(&mut self, at: Instant) {
+        self.runs.early = self.runs.next.map(|_| at);
+    }
+
+    /// Records that a result is being published. Returns whether it is the first.
+    pub fn mark_first_result(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_result, true)
+    }
+
+    /// Treats the next result as the first again, after the check's parameters have changed.
+    pub fn reset_first_result(&mut self) {
+        self.has_result = false;
+    }
+
+    /// Moves the next run to now, or to the end of the run in flight.
+    pub fn run_now(&mut self, now: Instant) {
+        if self.runs.running {
+            self.runs.rerun = true;
+        } else if self.runs.next.is_some() {
+            self.runs.next = Some(now);
+        }
+    }
+
+    /// Returns whether the service reports the status itself.
+    pub fn is_ttl(&self) -> bool {
+        self.limits.ttl.is_some()
+    }
+
+    /// Processes one input and returns the resulting actions.
+    pub fn handle(&mut self, now: Instant, input: CheckInput) -> CheckActions {
+        match input {
+            CheckInput::Report(report) => self.apply_report(now, &report),
+            CheckInput::Finished(report) => {
+                self.finish_run(now);
+                self.apply_thresholds(now, report)
+            }
+            CheckInput::Abandoned => {
+                self.finish_run(now);
+                CheckActions::default()
+            }
+            CheckInput::Timer => CheckActions {
+                report: self.expire(now),
+                reap: self.reap_at().is_some_and(|at| at <= now),
+                run: self.take_due_run(now),
+            },
+        }
+    }
+
+    /// Returns when [`CheckInput::Timer`] is next due, if ever.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        let runs = self.runs.next.into_iter().chain(self.runs.early);
+        self.expires
+            .into_iter()
+            .chain(self.reap_at())
+            .chain(runs)
+            .min()
+    }
+
+    /// Returns the due time of the run to start now, if any. Runs stay aligned to the interval:
+    /// missed ones are skipped, and so is one whose predecessor is still in flight.
+    fn take_due_run(&mut self, now: Instant) -> Option<Instant> {
+        if let Some(due) = self.runs.early.take_if(|at| *at <= now) {
+            let in_flight = std::mem::replace(&mut self.runs.running, true);
+            return (!in_flight).then_some(due);
+        }
+        let due = self.runs.next.take_if(|at| *at <= now)?;
+        let interval = self
+            .limits
+            .interval
+            .filter(|interval| !interval.is_zero())?;
+        let overdue = now.saturating_duration_since(due);
+        let intervals = overdue.as_nanos() / interval.as_nanos() + 1;
+        let intervals = u32::try_from(intervals).unwrap_or(u32::MAX);
+        self.runs.next = due.checked_add(interval.saturating_mul(intervals));
+        let in_flight = std::mem::replace(&mut self.runs.running, true);
+        (!in_flight).then_some(due)
+    }
+
+    fn finish_run(&mut self, now: Instant) {
+        self.runs.running = false;
+        if std::mem::take(&mut self.runs.rerun) {
+            self.run_now(now);
+        }
+    }
+
+    /// Publishes a result once enough consecutive ones reach its threshold. A result below the
+    /// threshold that matches the current status still updates the output.
+    fn apply_thresholds(&mut self, now: Instant, report: CheckResult) -> CheckActions {
+        let limits = self.limits;
+        let (successes, failures) = match report.status {
+            Status::Critical => (0, self.runs.failures.saturating_add(1)),
+            Status::Passing | Status::Warning => (self.runs.successes.saturating_add(1), 0),
+        };
+        (self.runs.successes, self.runs.failures) = (successes, failures);
+        let warning_threshold = limits.failures_before_warning;
+        let new_status = match report.status {
+            Status::Critical if failures >= limits.failures_before_critical => Status::Critical,
+            Status::Critical if warning_threshold > 0 && failures >= warning_threshold => {
+                Status::Warning
+            }
+            good @ (Status::Passing | Status::Warning)
+                if successes >= limits.success_before_passing =>
+            {
+                good
+            }
+            same if same == self.status => same,
+            _ => return CheckActions::default(),
+        };
+        self.set_status(now, new_status);
+        CheckActions {
+            report: Some(CheckResult {
+                status: new_status,
+                ..report
+            }),
+            ..CheckActions::default()
+        }
+    }
+
+    fn apply_report(&mut self, now: Instant, report: &CheckResult) -> CheckActions {
+        let output = output::truncate(&report.output, self.limits.max_output_bytes);
+        self.last_output.clone_from(&output);
+        self.expires = self.limits.ttl.and_then(|ttl| now.checked_add(ttl));
+        self.set_status(now, report.status);
+        CheckActions {
+            report: Some(CheckResult {
+                status: report.status,
+                output,
+            }),
+            ..CheckActions::default()
+        }
+    }
+
+    /// Turns critical if the TTL has elapsed. The next report restarts it.
+    fn expire(&mut self, now: Instant) -> Option<CheckResult> {
+        let at = self.expires.take_if(|at| *at <= now)?;
+        // Use the time of expiry rather than `now`, in case the driver is late.
+        self.set_status(at, Status::Critical);
+        let output = match &*self.last_output {
+            "" => "TTL expired".into(),
+            last => format!("TTL expired (last output before timeout follows): {last}").into(),
+        };
+        Some(CheckResult {
+            status: Status::Critical,
+            output,
+        })
+    }
+
+    fn set_status(&mut self, now: Instant, status: Status) {
+        self.status = status;
+        self.critical_since = match status {
+            Status::Critical => self.critical_since.or(Some(now)),
+            Status::Passing | Status::Warning => None,
+        };
+    }
+
+    fn reap_at(&self) -> Option<Instant> {
+        self.critical_since?.checked_add(self.limits.reap_after?)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,302 @@
+use super::*;
+use herald_base::clock;
+
+const LIMITS: CheckLimits = CheckLimits {
+    ttl: Some(Duration::from_secs(10)),
+    reap_after: Some(Duration::from_secs(30)),
+    max_output_bytes: 16,
+    ..CheckLimits::NONE
+};
+
+fn report(status: Status, output: &str) -> CheckResult {
+    CheckResult {
+        status,
+        output: output.into(),
+    }
+}
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+#[test]
+fn report_restarts_ttl() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Critical));
+    let passing = report(Status::Passing, "hi");
+    let actions = check.handle(start + seconds(9), CheckInput::Report(passing.clone()));
+    assert_eq!(actions.report, Some(passing));
+    assert_eq!(check.next_deadline(), Some(start + seconds(19)));
+    let early = check.handle(start + seconds(18), CheckInput::Timer);
+    assert_eq!(early, CheckActions::default());
+}
+
+#[test]
+fn expired_ttl_turns_critical() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let actions = check.handle(start + seconds(10), CheckInput::Timer);
+    assert_eq!(
+        actions.report,
+        Some(report(Status::Critical, "TTL expired"))
+    );
+    assert_eq!(check.next_deadline(), Some(start + seconds(40)));
+    check.handle(
+        start + seconds(11),
+        CheckInput::Report(report(Status::Passing, "hi")),
+    );
+    let actions = check.handle(start + seconds(21), CheckInput::Timer);
+    let text = "TTL expired (last output before timeout follows): hi";
+    assert_eq!(actions.report, Some(report(Status::Critical, text)));
+    assert!(!actions.reap);
+}
+
+#[test]
+fn a_service_critical_for_too_long_is_removed() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let critical = || CheckInput::Report(report(Status::Critical, ""));
+    check.handle(start + seconds(5), critical());
+    // A second critical report does not restart the count.
+    check.handle(start + seconds(14), critical());
+    check.handle(start + seconds(24), CheckInput::Timer);
+    assert_eq!(check.next_deadline(), Some(start + seconds(35)));
+    assert!(!check.handle(start + seconds(34), CheckInput::Timer).reap);
+    assert!(check.handle(start + seconds(35), CheckInput::Timer).reap);
+    check.handle(
+        start + seconds(35),
+        CheckInput::Report(report(Status::Warning, "")),
+    );
+    assert!(!check.handle(start + seconds(44), CheckInput::Timer).reap);
+}
+
+#[test]
+fn late_timer_counts_from_expiry() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let actions = check.handle(start + seconds(40), CheckInput::Timer);
+    assert_eq!(actions.report.unwrap().status, Status::Critical);
+    assert!(actions.reap);
+}
+
+#[test]
+fn redefinition_preserves_time_in_critical() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Critical));
+    let reap_after = Some(seconds(20));
+    check.redefine(
+        start + seconds(5),
+        CheckLimits {
+            ttl: None,
+            reap_after,
+            ..LIMITS
+        },
+    );
+    assert_eq!(check.next_deadline(), Some(start + seconds(20)));
+}
+
+#[test]
+fn check_without_result_does_not_reap() {
+    let start = clock::now();
+    let unseen = CheckLimits {
+        ttl: None,
+        ..LIMITS
+    };
+    assert_eq!(CheckMachine::new(start, unseen, None).next_deadline(), None);
+    let mut check = CheckMachine::new(start, LIMITS, None);
+    check.handle(start + seconds(10), CheckInput::Timer);
+    assert_eq!(check.next_deadline(), Some(start + seconds(40)));
+}
+
+#[test]
+fn overflowing_limits_never_fire() {
+    let endless = CheckLimits {
+        ttl: Some(Duration::MAX),
+        reap_after: Some(Duration::MAX),
+        ..LIMITS
+    };
+    let check = CheckMachine::new(clock::now(), endless, Some(Status::Critical));
+    assert_eq!(check.next_deadline(), None);
+}
+
+#[test]
+fn long_output_is_capped() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let long = report(Status::Passing, &"x".repeat(20));
+    let shown = check
+        .handle(start, CheckInput::Report(long))
+        .report
+        .unwrap();
+    assert_eq!(
+        *shown.output,
+        *"xxxxxxxxxxxxxxxx ... (captured 16 of 20 bytes)"
+    );
+}
+
+const RUN: CheckLimits = CheckLimits {
+    interval: Some(Duration::from_secs(10)),
+    ..CheckLimits::NONE
+};
+
+/// Returns the start time of each run, in seconds, if every run lasts `takes` seconds.
+fn runs_until(check: &mut CheckMachine, start: Instant, end: u64, takes: u64) -> Vec<u64> {
+    let mut started = Vec::new();
+    let mut ends = None;
+    for second in 0..=end {
+        let now = start + seconds(second);
+        if ends == Some(second) {
+            check.handle(now, CheckInput::Finished(report(Status::Passing, "")));
+            ends = None;
+        }
+        if check.next_deadline().is_some_and(|at| at <= now)
+            && check.handle(now, CheckInput::Timer).run.is_some()
+        {
+            assert_eq!(ends, None, "no two runs at a time");
+            started.push(second);
+            ends = Some(second + takes);
+        }
+    }
+    started
+}
+
+/// Returns the status published after each result: `+` passing, `!` warning, `-` critical, and `.`
+/// if nothing is published.
+fn published(limits: CheckLimits, initial: Status, results: &str) -> String {
+    let now = clock::now();
+    let mut check = CheckMachine::new(now, limits, Some(initial));
+    let status = |symbol| match symbol {
+        '+' => Status::Passing,
+        '!' => Status::Warning,
+        _ => Status::Critical,
+    };
+    let show = |actions: CheckActions| match actions.report.map(|report| report.status) {
+        None => '.',
+        Some(Status::Passing) => '+',
+        Some(Status::Warning) => '!',
+        Some(Status::Critical) => '-',
+    };
+    results
+        .chars()
+        .map(|symbol| show(check.handle(now, CheckInput::Finished(report(status(symbol), "out")))))
+        .collect()
+}
+
+#[test]
+fn runs_once_per_interval_after_initial_delay() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, RUN, None);
+    assert_eq!(check.next_deadline(), None);
+    check.start_schedule(start, seconds(3));
+    assert_eq!(runs_until(&mut check, start, 40, 1), [3, 13, 23, 33]);
+}
+
+#[test]
+fn runs_do_not_overlap() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, RUN, None);
+    check.start_schedule(start, seconds(0));
+    assert_eq!(runs_until(&mut check, start, 60, 15), [0, 20, 40, 60]);
+}
+
+#[test]
+fn missed_runs_are_skipped() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, RUN, None);
+    check.start_schedule(start, seconds(5));
+    let late = check.handle(start + seconds(47), CheckInput::Timer);
+    assert_eq!(late.run, Some(start + seconds(5)));
+    assert_eq!(check.next_deadline(), Some(start + seconds(55)));
+}
+
+#[test]
+fn an_abandoned_run_is_followed_by_the_next() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, RUN, None);
+    check.start_schedule(start, seconds(0));
+    assert!(check.handle(start, CheckInput::Timer).run.is_some());
+    assert_eq!(
+        check.handle(start, CheckInput::Abandoned),
+        CheckActions::default()
+    );
+    assert!(
+        check
+            .handle(start + seconds(10), CheckInput::Timer)
+            .run
+            .is_some()
+    );
+}
+
+#[test]
+fn run_now_starts_immediately_or_after_run_in_flight() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(start, RUN, None);
+    check.start_schedule(start, seconds(9));
+    check.run_now(start);
+    assert!(check.handle(start, CheckInput::Timer).run.is_some());
+    check.run_now(start + seconds(1));
+    assert_eq!(check.next_deadline(), Some(start + seconds(10)));
+    check.handle(start + seconds(2), CheckInput::Abandoned);
+    assert_eq!(check.next_deadline(), Some(start + seconds(2)));
+}
+
+#[test]
+fn without_thresholds_every_result_is_published() {
+    assert_eq!(published(RUN, Status::Critical, "+-!+--"), "+-!+--");
+}
+
+#[test]
+fn thresholds_count_consecutive_results() {
+    let limits = CheckLimits {
+        success_before_passing: 2,
+        failures_before_critical: 3,
+        ..RUN
+    };
+    // A result below the threshold that matches the current status still updates the output.
+    assert_eq!(published(limits, Status::Critical, "+-++"), ".-.+");
+    assert_eq!(published(limits, Status::Passing, "--+--+---"), "..+..+..-");
+    assert_eq!(published(limits, Status::Passing, "---!!"), "..-.!");
+}
+
+#[test]
+fn a_check_may_warn_before_it_turns_critical() {
+    let limits = CheckLimits {
+        failures_before_warning: 2,
+        failures_before_critical: 4,
+        ..RUN
+    };
+    assert_eq!(published(limits, Status::Passing, "-----+"), ".!!--+");
+}
+
+#[test]
+fn time_in_critical_counts_from_published_status() {
+    let start = clock::now();
+    let limits = CheckLimits {
+        reap_after: Some(seconds(5)),
+        failures_before_critical: 2,
+        ..RUN
+    };
+    let mut check = CheckMachine::new(start, limits, Some(Status::Passing));
+    let bad = || CheckInput::Finished(report(Status::Critical, ""));
+    check.handle(start, bad());
+    assert_eq!(check.next_deadline(), None);
+    check.handle(start + seconds(1), bad());
+    assert_eq!(check.next_deadline(), Some(start + seconds(6)));
+    assert!(check.handle(start + seconds(6), CheckInput::Timer).reap);
+}
+
+#[test]
+fn run_output_is_not_truncated_again() {
+    let start = clock::now();
+    let mut check = CheckMachine::new(
+        start,
+        CheckLimits {
+            interval: RUN.interval,
+            ..LIMITS
+        },
+        None,
+    );
+    let long = report(Status::Passing, &"x".repeat(30));
+    let actions = check.handle(start, CheckInput::Finished(long.clone()));
+    assert_eq!(actions.report, Some(long));
+}

@@ -1,0 +1,179 @@
+//! Logs rejected registrations and check updates, and ignored fields. Many clients discard the
+//! response, so the log may be the only hint of why a service is missing.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use tokio::time::Instant;
+
+use herald_base::clock;
+use herald_base::document::{Value, json};
+use herald_base::log::{OncePerHour, OncePerMinute};
+
+use crate::error::ApiError;
+use crate::extract::{ApiBody, ClientAddr, RawBody, decode_body_with_unknown};
+use crate::query::{escape_truncated, quote_truncated};
+
+/// Maximum number of characters logged from a rejection reason.
+const MAX_REASON_CHARS: usize = 300;
+
+/// The client's address, for logging.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Caller(Option<ClientAddr>);
+
+impl fmt::Display for Caller {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(ClientAddr(address)) => address.fmt(formatter),
+            None => formatter.write_str("an unknown address"),
+        }
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Caller {
+    type Rejection = Infallible;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self(parts.extensions.get().copied()))
+    }
+}
+
+/// Logs rejected requests, rate-limited per ID.
+#[derive(Debug)]
+pub(crate) struct RejectionLog {
+    created_at: Instant,
+    rejections: Mutex<OncePerMinute>,
+    /// Throttles warnings about ignored fields more strictly, since a client sends the field every
+    /// time.
+    unknown_fields: Mutex<OncePerHour>,
+}
+
+impl RejectionLog {
+    /// Creates a log with no throttling history.
+    pub(crate) fn new() -> Self {
+        Self {
+            created_at: clock::now(),
+            rejections: Mutex::default(),
+            unknown_fields: Mutex::default(),
+        }
+    }
+
+    /// Logs `result` if it is an error, and returns it unchanged. `what` describes the request and
+    /// `id` its subject.
+    pub(crate) fn log_if_rejected<T>(
+        &self,
+        what: &str,
+        id: &str,
+        caller: Caller,
+        result: Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        if let Err(error) = &result
+            && self.should_log_rejection(&escape_truncated(id))
+        {
+            // The message may quote entire values from the request.
+            let reason: String = error.text().chars().take(MAX_REASON_CHARS).collect();
+            let id = quote_truncated(id);
+            tracing::warn!("{what} {id} by {caller} is refused: {reason}");
+        }
+        result
+    }
+
+    /// Decodes a registration body and passes it to `register`. Logs a warning if the registration
+    /// is rejected, or succeeds with an unknown field ignored.
+    pub(crate) async fn run_registration<T, R, F>(
+        &self,
+        what: &str,
+        caller: Caller,
+        body: Result<RawBody, ApiError>,
+        register: impl FnOnce(T) -> F,
+    ) -> Result<R, ApiError>
+    where
+        T: ApiBody,
+        F: Future<Output = Result<R, ApiError>>,
+    {
+        let RawBody(bytes) = match body {
+            Ok(body) => body,
+            Err(error) => return self.log_if_rejected(what, "", caller, Err(error)),
+        };
+        let (result, unknown) = match decode_body_with_unknown(&bytes) {
+            Ok((body, unknown)) => (register(body).await, unknown),
+            Err(error) => (Err(error), None),
+        };
+        if result.is_ok() && unknown.is_none() {
+            return result;
+        }
+        // Parse the body a second time only when there is something to log.
+        let id = registration_id(&bytes);
+        if let (Ok(_), Some(field)) = (&result, unknown)
+            && self.should_log_unknown_field(&escape_truncated(&id), &field)
+        {
+            let id = quote_truncated(&id);
+            tracing::warn!(
+                "{what} {id} by {caller} is done without {field}: no such field is known"
+            );
+        }
+        self.log_if_rejected(what, &id, caller, result)
+    }
+
+    fn should_log_rejection(&self, id: &str) -> bool {
+        let now = clock::now().saturating_duration_since(self.created_at);
+        let mut throttle = self
+            .rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        throttle.should_log(now, id)
+    }
+
+    fn should_log_unknown_field(&self, id: &str, field: &str) -> bool {
+        let now = clock::now().saturating_duration_since(self.created_at);
+        let mut unknown = self
+            .unknown_fields
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        unknown.should_log(now, &format!("{field} {id}"))
+    }
+}
+
+/// Extracts the node, ID or name (in that order) from a registration body, as far as it can be
+/// parsed.
+fn registration_id(body: &[u8]) -> String {
+    let body = json::parse_body(body).unwrap_or_default();
+    let text = |name| match &body.find(name)?.value {
+        Value::Text(text) if !text.is_empty() => Some(text.clone()),
+        _ => None,
+    };
+    let mut found = ["Node", "ID", "Name"].into_iter().filter_map(text);
+    found.next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unknown_field_is_logged_hourly_and_independently_of_rejections() {
+        let log = RejectionLog::new();
+        assert!(log.should_log_unknown_field("web", "Bogus"));
+        assert!(log.should_log_rejection("web"));
+        tokio::time::advance(Duration::from_secs(3_599)).await;
+        assert!(!log.should_log_unknown_field("web", "Bogus"));
+        assert!(log.should_log_unknown_field("web", "Other"));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(log.should_log_unknown_field("web", "Bogus"));
+    }
+
+    #[test]
+    fn id_is_extracted_from_rejected_body() {
+        assert_eq!(
+            registration_id(br#"{"name":"web","id":"w1","Bogus":1}"#),
+            "w1"
+        );
+        assert_eq!(registration_id(br#"{"Name":"web","ID":""}"#), "web");
+        assert_eq!(registration_id(br#"{"ID":"5","Node":"n1"}"#), "n1");
+        assert_eq!(registration_id(b"{"), "");
+    }
+}

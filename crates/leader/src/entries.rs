@@ -1,0 +1,52 @@
+//! A member's entries in the catalog: its health, and its service if it is a server.
+
+use herald_gossip::tags::Server;
+use herald_types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE, Service, Status};
+
+/// The metadata key by which [`is_servers_service`] recognises the leader's registration.
+const RAFT_VERSION: &str = "raft_version";
+
+/// Builds the `serfHealth` check that every member has.
+pub(super) fn serf_health_check(alive: bool) -> Check {
+    let (status, output) = if alive {
+        (Status::Passing, "Agent alive and reachable")
+    } else {
+        (Status::Critical, "Agent not live or unreachable")
+    };
+    Check {
+        id: SERF_HEALTH.parse().expect("the id is short"),
+        name: "Serf Health Status".into(),
+        status,
+        notes: Box::default(),
+        output: output.into(),
+        service_id: None,
+        check_type: CheckType::Unknown,
+        definition: None,
+        passthrough: None,
+    }
+}
+
+/// Builds the `consul` service that every server has.
+pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
+    let [min, max, current, ..] = member.versions;
+    let meta = [
+        ("non_voter", server.read_replica.to_string()),
+        (RAFT_VERSION, server.raft_version.to_string()),
+        ("serf_protocol_current", current.to_string()),
+        ("serf_protocol_max", max.to_string()),
+        ("serf_protocol_min", min.to_string()),
+        ("version", server.build.to_string()),
+    ];
+    let id = SERVERS_SERVICE.parse().expect("the id is short");
+    let name = SERVERS_SERVICE.parse().expect("the name is a label");
+    Service {
+        port: server.address.port(),
+        meta: Meta::from_pairs(meta.map(|(key, value)| (key.to_owned(), value))),
+        ..Service::new(id, name)
+    }
+}
+
+/// Returns whether the leader registered `service` for a server. A user may register the same name.
+pub(super) fn is_servers_service(service: &Service) -> bool {
+    service.name.as_str() == SERVERS_SERVICE && service.meta.get(RAFT_VERSION).is_some()
+}

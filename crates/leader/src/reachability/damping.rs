@@ -1,0 +1,71 @@
+//! Flap damping: a node that is repeatedly marked unreachable is held down for longer each time, so
+//! that a bad link does not change the answers every second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_types::NodeName;
+
+/// Number of marks within [`FLAP_WINDOW`] that incur no hold-down.
+const FREE_FLAPS: usize = 2;
+/// How long a mark counts against its node.
+pub(super) const FLAP_WINDOW: Duration = Duration::from_secs(60);
+/// The first hold-down time. Each further one doubles.
+const MIN_HOLD: Duration = Duration::from_secs(1);
+/// The longest hold-down time.
+const MAX_HOLD: Duration = Duration::from_secs(30);
+
+/// The recent unreachable marks of all nodes, as seen by the leader.
+#[derive(Debug, Default)]
+pub(super) struct FlapDamping {
+    pub(super) flaps: BTreeMap<NodeName, Flaps>,
+    unreachable: BTreeSet<NodeName>,
+}
+
+/// The recent unreachable marks of one node.
+#[derive(Debug, Default)]
+pub(super) struct Flaps {
+    /// When each mark was set, oldest first.
+    marked_at: Vec<Instant>,
+    /// Minimum duration of the newest mark.
+    hold: Duration,
+}
+
+impl FlapDamping {
+    /// Records the set of nodes that are currently marked unreachable.
+    pub(super) fn observe<'a>(
+        &mut self,
+        unreachable: impl Iterator<Item = &'a NodeName>,
+        now: Instant,
+    ) {
+        self.flaps.retain(|_, flaps| {
+            flaps
+                .marked_at
+                .retain(|marked| now - *marked <= FLAP_WINDOW);
+            !flaps.marked_at.is_empty()
+        });
+        let before = std::mem::replace(&mut self.unreachable, unreachable.cloned().collect());
+        for name in self.unreachable.difference(&before) {
+            let flaps = self.flaps.entry(name.clone()).or_default();
+            flaps.marked_at.push(now);
+            // Once started, the hold-down doubles until a minute passes without a new mark.
+            if flaps.marked_at.len() > FREE_FLAPS || !flaps.hold.is_zero() {
+                flaps.hold = (flaps.hold * 2).clamp(MIN_HOLD, MAX_HOLD);
+            }
+        }
+    }
+
+    /// Returns whether any node was marked at the last [`FlapDamping::observe`].
+    pub(super) fn has_unreachable(&self) -> bool {
+        !self.unreachable.is_empty()
+    }
+
+    /// Returns whether a node's hold-down time has elapsed.
+    pub(super) fn may_return(&self, name: &NodeName, now: Instant) -> bool {
+        let flaps = self.flaps.get(name);
+        let end = flaps.and_then(|flaps| Some(*flaps.marked_at.last()? + flaps.hold));
+        end.is_none_or(|end| end <= now)
+    }
+}

@@ -1,0 +1,250 @@
+//! Marks nodes as unreachable long before gossip declares their agents dead.
+//!
+//! An unreachable node's instances are omitted from answers as long as the service has other
+//! healthy ones, so a false mark costs no client an answer. The pool's fast probe decides which
+//! agents are reachable. This module reports closed connections to the pool, writes its verdicts to
+//! the log, and on the leader has it keep probing the marked nodes.
+//!
+//! **Invariant**: a mark is cleared only when the agent responds, `serfHealth` is critical, or the
+//! node is no longer a member.
+
+mod damping;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+use tokio::sync::broadcast::{self, error::RecvError};
+
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_gossip::pool::Pool;
+use herald_gossip::swim::{FastProbeInput, Reachability};
+use herald_raft::{ProposeError, Raft};
+use herald_store::catalog::Operation;
+use herald_store::{Command, Reader};
+use herald_types::{MemberStatus, NodeName, RequestContext};
+
+use self::damping::FlapDamping;
+use super::duty::{Duty, MAX_OPERATIONS};
+use super::{MemberSource, ReconcilerConfig, newest_kind};
+
+/// Interval at which the leader reviews the unreachable nodes.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before a closed connection is reported again: a stopping agent closes its gossip port
+/// last.
+const SECOND_REPORT_DELAY: Duration = Duration::from_millis(300);
+/// Minimum interval between two scans for the members behind closed connections.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for committing a verdict. It outlasts an election; after that the verdict is stale.
+const WRITE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// A pool in which this server runs fast probes.
+pub trait ProbingPool: MemberSource + Clone {
+    /// Sends the fast probe an input, like [`Pool::witness`].
+    fn send_probe_input(&self, input: FastProbeInput) -> impl Future<Output = ()> + Send;
+
+    /// Subscribes to the pool's verdicts, as [`Pool::subscribe_reachability`] does.
+    fn verdicts(&self) -> broadcast::Receiver<Reachability>;
+}
+
+impl ProbingPool for Pool {
+    async fn send_probe_input(&self, input: FastProbeInput) {
+        Self::fast_probe(self, input).await;
+    }
+
+    fn verdicts(&self) -> broadcast::Receiver<Reachability> {
+        Self::subscribe_reachability(self)
+    }
+}
+
+/// Starts the tasks that set and clear unreachable marks. `closed` yields the addresses whose
+/// connections to this server have closed.
+pub fn start_reachability(
+    config: ReconcilerConfig,
+    pool: impl ProbingPool,
+    reader: Reader,
+    raft: Raft,
+    closed: broadcast::Receiver<IpAddr>,
+    tasks: &Tasks,
+) {
+    let verdicts = pool.verdicts();
+    tasks.spawn(report_disconnects(
+        pool.clone(),
+        closed.resubscribe(),
+        Duration::ZERO,
+    ));
+    tasks.spawn(report_disconnects(
+        pool.clone(),
+        closed,
+        SECOND_REPORT_DELAY,
+    ));
+    let marker = ReachabilityTracker {
+        config,
+        pool,
+        reader,
+        raft,
+    };
+    tasks.spawn(marker.clone().write_verdicts(verdicts));
+    marker.clone().start(&marker.raft, tasks);
+}
+
+/// Reports the members behind each closed connection to the pool, after `delay`.
+async fn report_disconnects(
+    pool: impl ProbingPool,
+    mut closed: broadcast::Receiver<IpAddr>,
+    delay: Duration,
+) {
+    while let Some(addresses) = next_batch(&mut closed).await {
+        tokio::time::sleep(delay).await;
+        let addresses: HashSet<_> = addresses.iter().map(IpAddr::to_canonical).collect();
+        for member in pool.members().iter() {
+            if addresses.contains(&member.address.to_canonical()) {
+                let name = member.name.as_str().into();
+                pool.send_probe_input(FastProbeInput::Disconnected(name))
+                    .await;
+            }
+        }
+        tokio::time::sleep(MIN_REPORT_INTERVAL).await;
+    }
+}
+
+/// Writes unreachable marks to the log, and clears them.
+#[derive(Clone)]
+struct ReachabilityTracker<P> {
+    config: ReconcilerConfig,
+    pool: P,
+    reader: Reader,
+    raft: Raft,
+}
+
+impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
+    async fn lead(&mut self) {
+        let mut damping = FlapDamping::default();
+        loop {
+            if self.reader.catalog().unreachable_count() > 0 || damping.has_unreachable() {
+                self.review(&mut damping).await;
+            }
+            tokio::time::sleep(REVIEW_INTERVAL).await;
+        }
+    }
+
+    async fn step_down(&mut self) {
+        self.pool
+            .send_probe_input(FastProbeInput::Watch(Vec::new()))
+            .await;
+    }
+}
+
+impl<P: ProbingPool> ReachabilityTracker<P> {
+    async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Reachability>) {
+        while let Some(batch) = next_batch(&mut verdicts).await {
+            let mark = |it: &Reachability| Some((it.node.parse().ok()?, !it.reachable));
+            if !self
+                .write_marks(batch.iter().filter_map(mark).collect())
+                .await
+            {
+                // Verdicts that queued up while this server had no leader are stale.
+                verdicts = verdicts.resubscribe();
+            }
+        }
+    }
+
+    /// Has the pool probe the marked nodes that may return, and clears marks that gossip has
+    /// superseded.
+    async fn review(&self, damping: &mut FlapDamping) {
+        let (members, state, now) = (self.pool.members(), self.reader.catalog(), clock::now());
+        let statuses: HashMap<_, _> = members.iter().map(|it| (&*it.name, it.status)).collect();
+        let unreachable: Vec<_> = state.nodes().filter(|it| it.unreachable).cloned().collect();
+        drop(state);
+        damping.observe(unreachable.iter().map(|entry| &entry.node.name), now);
+        let (mut awaited, mut settled) = (Vec::new(), BTreeMap::new());
+        for entry in &unreachable {
+            let name = &entry.node.name;
+            let is_settled = match statuses.get(name.as_str()) {
+                // The leader cannot ping itself, and is reachable since it leads.
+                Some(MemberStatus::Alive) => *name == self.config.node.name,
+                // Until the check is critical, only the mark keeps the instances out of answers.
+                Some(_) => entry.has_failed(),
+                None => true,
+            };
+            if is_settled {
+                settled.insert(name.clone(), false);
+            } else if damping.may_return(name, now) {
+                awaited.push(name.as_str().into());
+            }
+        }
+        self.pool
+            .send_probe_input(FastProbeInput::Watch(awaited))
+            .await;
+        self.write_marks(settled).await;
+    }
+
+    /// Writes the marks that differ from the catalog, and returns whether they were committed. Does
+    /// not retry: the next missed probe or review reaches the same result.
+    async fn write_marks(&self, marks: BTreeMap<NodeName, bool>) -> bool {
+        let state = self.reader.catalog();
+        let is_change = |(name, unreachable): &(NodeName, bool)| {
+            state
+                .node(name)
+                .is_some_and(|it| it.unreachable != *unreachable)
+        };
+        let changes: Vec<_> = marks.into_iter().filter(is_change).collect();
+        drop(state);
+        for batch in changes.chunks(MAX_OPERATIONS) {
+            if let Err(error) = self.propose(batch).await {
+                tracing::debug!(
+                    "{} unreachable marks were not written: {error}",
+                    changes.len()
+                );
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn propose(&self, marks: &[(NodeName, bool)]) -> Result<(), ProposeError> {
+        let operation = |(node, unreachable)| Operation::SetUnreachable(node, unreachable);
+        let operations: Vec<_> = marks.iter().cloned().map(operation).collect();
+        // A server halts at a command that it cannot decode.
+        let newest = newest_kind(&self.config.datacenter, &self.pool.members());
+        if operations.iter().any(|it| it.is_omitted_for(newest)) {
+            return Ok(());
+        }
+        let command = Command::new(rand::rng().random(), operations);
+        let context = RequestContext {
+            deadline: Some(WRITE_DEADLINE),
+            ..RequestContext::default()
+        };
+        self.raft.propose(&context, command).await?;
+        for (node, unreachable) in marks {
+            if *unreachable {
+                tracing::info!(
+                    "node {node} is marked unreachable: its agent does not respond. Its services are answered \
+                     only where there are no others"
+                );
+            } else {
+                tracing::info!("node {node} is no longer marked unreachable");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits for a value, then takes all that are queued. Returns `None` once the sender is gone.
+/// Values lost to lag are skipped: gossip detects those nodes a little later.
+async fn next_batch<T: Clone>(receiver: &mut broadcast::Receiver<T>) -> Option<Vec<T>> {
+    let first = loop {
+        match receiver.recv().await {
+            Ok(first) => break first,
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return None,
+        }
+    };
+    let others = (0..receiver.len()).filter_map(|_| receiver.try_recv().ok());
+    Some(std::iter::once(first).chain(others).collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,158 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use herald_base::metrics::Metrics;
+use herald_raft as raft;
+use herald_store as store;
+use herald_store::catalog::Registration;
+use herald_types::{Address, Member, Meta, Node};
+
+use super::damping::FLAP_WINDOW;
+use super::*;
+use crate::fixture::{server, with_tag};
+
+fn name(text: &str) -> NodeName {
+    text.parse().unwrap()
+}
+
+/// Records a mark that is set at `at` and cleared right away.
+fn flap(damping: &mut FlapDamping, node: &NodeName, at: Instant) {
+    damping.observe(std::iter::once(node), at);
+    damping.observe(std::iter::empty(), at);
+}
+
+#[test]
+fn hold_down_grows_with_repeated_flaps() {
+    let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
+    let second = Duration::from_secs(1);
+    assert!(damping.may_return(&node, start));
+    for round in 0..2 {
+        let at = start + second * round;
+        flap(&mut damping, &node, at);
+        assert!(damping.may_return(&node, at), "{round}");
+    }
+    let mut at = start + second * 2;
+    for wait in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
+        flap(&mut damping, &node, at);
+        let back = at + second * wait;
+        assert!(!damping.may_return(&node, back - second / 10), "{wait}");
+        assert!(damping.may_return(&node, back), "{wait}");
+        assert!(damping.may_return(&name("n2"), at));
+        at = back;
+    }
+}
+
+#[test]
+fn damping_resets_after_a_quiet_minute() {
+    let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
+    for _ in 0..5 {
+        flap(&mut damping, &node, start);
+    }
+    assert!(!damping.may_return(&node, start));
+    let later = start + FLAP_WINDOW + Duration::from_secs(1);
+    damping.observe(std::iter::empty(), later);
+    assert!(damping.flaps.is_empty());
+    flap(&mut damping, &node, later);
+    assert!(damping.may_return(&node, later));
+}
+
+/// A scripted pool that counts its probes.
+#[derive(Clone)]
+struct ScriptedPool {
+    members: Arc<[Member]>,
+    /// Whether the members respond.
+    answers: Arc<AtomicBool>,
+    probes: watch::Sender<u32>,
+    verdicts: broadcast::Sender<Reachability>,
+}
+
+impl MemberSource for ScriptedPool {
+    fn members(&self) -> Arc<[Member]> {
+        Arc::clone(&self.members)
+    }
+    fn members_changed(&self) -> watch::Receiver<u64> {
+        watch::channel(0).1
+    }
+}
+
+impl ProbingPool for ScriptedPool {
+    async fn send_probe_input(&self, input: FastProbeInput) {
+        let FastProbeInput::Watch(names) = input else {
+            return;
+        };
+        for node in names {
+            self.probes.send_modify(|probes| *probes += 1);
+            if self.answers.load(Ordering::Relaxed) {
+                let reachable = true;
+                self.verdicts
+                    .send(Reachability { node, reachable })
+                    .unwrap();
+            }
+        }
+    }
+
+    fn verdicts(&self) -> broadcast::Receiver<Reachability> {
+        self.verdicts.subscribe()
+    }
+}
+
+#[tokio::test]
+async fn mark_is_cleared_by_a_response_not_by_silence() {
+    let (tasks, own) = (Tasks::new(), server(1, 0));
+    let (writer, reader) = store::open_server();
+    let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
+    let node = |name: &str| Node {
+        id: None,
+        name: name.parse().unwrap(),
+        address: Address::from_text("10.0.0.2"),
+        tagged_addresses: [].into(),
+        meta: Meta::default(),
+    };
+    let registration = Registration {
+        node: node("s2"),
+        skip_node_update: false,
+        service: None,
+        checks: Vec::new(),
+    };
+    let command = Command::new(
+        1,
+        vec![
+            Operation::Register(Box::new(registration)),
+            Operation::SetUnreachable(name("s2"), true),
+        ],
+    );
+    let context = RequestContext::default();
+    raft.propose(&context, command).await.unwrap();
+    let kinds = |member| with_tag(member, "cmd", "6");
+    let pool = ScriptedPool {
+        members: [own, server(2, 0), server(3, 0)].map(kinds).into(),
+        answers: Arc::default(),
+        probes: watch::Sender::new(0),
+        verdicts: broadcast::Sender::new(8),
+    };
+    let config = ReconcilerConfig {
+        node: node("s1"),
+        datacenter: "dc1".parse().unwrap(),
+        interval: FLAP_WINDOW,
+    };
+    let closed = broadcast::Sender::new(1);
+    let (answers, mut probes) = (Arc::clone(&pool.answers), pool.probes.subscribe());
+    let state = reader.clone();
+    start_reachability(config, pool, reader, raft, closed.subscribe(), &tasks);
+    // Each probe starts after the previous one has taken effect.
+    probes.wait_for(|probes| *probes >= 3).await.unwrap();
+    assert_eq!(state.state().catalog.unreachable_count(), 1);
+    answers.store(true, Ordering::Relaxed);
+    let cleared = async {
+        while state.state().catalog.unreachable_count() > 0 {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), cleared)
+        .await
+        .unwrap();
+    assert!(tasks.stop(Duration::from_secs(10)).await);
+}

@@ -1,0 +1,228 @@
+//! The leader's observations of other servers: how long each has been silent or caught up, and
+//! which server responds at an address from gossip.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use herald_base::clock;
+use herald_raft::{Contact, Identity, Raft, ServerId};
+use herald_types::Index;
+
+use super::plan::{Endpoint, Observation, ProbeResult, ProbeResults};
+
+/// Maximum log entries that a learner may lag behind to count as caught up.
+const MAX_LAG: u64 = 1_000;
+/// Timeout of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum concurrent probes. Silent addresses must not delay the others for long.
+const MAX_CONCURRENT_PROBES: usize = 16;
+/// Maximum endpoints tracked. Evicted ones are probed again.
+const MAX_ENDPOINTS: usize = 1_024;
+/// How long a response stays valid.
+const RESPONSE_TTL: Duration = Duration::from_secs(2);
+/// Initial and maximum backoff before a silent endpoint is probed again.
+const PROBE_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
+
+/// Tracks since when each server has been in its current state, as seen by this leader.
+#[derive(Debug, Default)]
+pub(super) struct ContactHistory {
+    /// When this leader first saw each server in the cluster.
+    first_seen: BTreeMap<ServerId, Instant>,
+    caught_up_since: BTreeMap<ServerId, Instant>,
+}
+
+impl ContactHistory {
+    /// Updates the history from the current Raft contacts, and returns an observation for each
+    /// server.
+    pub(super) fn update(
+        &mut self,
+        servers: impl Iterator<Item = ServerId>,
+        contacts: &BTreeMap<ServerId, Contact>,
+        last: Index,
+        now: Instant,
+    ) -> BTreeMap<ServerId, Observation> {
+        let servers: BTreeSet<_> = servers.collect();
+        self.first_seen.retain(|id, _| servers.contains(id));
+        self.caught_up_since.retain(|id, _| servers.contains(id));
+        let record = |id| {
+            let since = *self.first_seen.entry(id).or_insert(now);
+            let contact = contacts.get(&id);
+            let is_within_lag = |at: &Index| last.0.saturating_sub(at.0) <= MAX_LAG;
+            let answers = contact.is_some_and(|contact| contact.responsive);
+            let is_caught_up = answers
+                && contact
+                    .and_then(|it| it.matched)
+                    .as_ref()
+                    .is_some_and(is_within_lag);
+            if !is_caught_up {
+                self.caught_up_since.remove(&id);
+            }
+            let caught_up = is_caught_up.then(|| *self.caught_up_since.entry(id).or_insert(now));
+            // This leader knows nothing about the time before it took over.
+            let observed_for = now.saturating_duration_since(since);
+            let silent = contact
+                .and_then(|contact| contact.since_response)
+                .unwrap_or(observed_for);
+            let record = Observation {
+                silent_for: if answers {
+                    Duration::ZERO
+                } else {
+                    silent.min(observed_for)
+                },
+                caught_up_for: caught_up
+                    .map_or(Duration::ZERO, |from| now.saturating_duration_since(from)),
+            };
+            (id, record)
+        };
+        servers.iter().copied().map(record).collect()
+    }
+}
+
+/// The cached result of a probe.
+#[derive(Debug)]
+struct CachedProbe {
+    result: ProbeResult,
+    /// When the result expires.
+    expires_at: Instant,
+}
+
+impl CachedProbe {
+    /// Returns the number of unanswered probes since the last response.
+    fn failures(&self) -> u32 {
+        match self.result {
+            ProbeResult::Identity(_) => 0,
+            ProbeResult::NoResponse(calls) => calls,
+        }
+    }
+}
+
+/// Probes endpoints for their identity, and caches the results.
+#[derive(Debug, Default)]
+pub(super) struct ProbeCache(BTreeMap<Endpoint, CachedProbe>);
+
+impl ProbeCache {
+    /// Returns the results that have not expired.
+    pub(super) fn fresh_results(&self, now: Instant) -> ProbeResults {
+        let fresh = self.0.iter().filter(|(_, call)| now < call.expires_at);
+        fresh
+            .map(|(endpoint, call)| (*endpoint, call.result.clone()))
+            .collect()
+    }
+
+    /// Probes a bounded number of these endpoints, those with the fewest failures first.
+    pub(super) async fn probe(&mut self, raft: &Raft, endpoints: BTreeSet<Endpoint>) {
+        let mut endpoints: Vec<_> = endpoints.into_iter().collect();
+        endpoints.sort_by_cached_key(|endpoint| {
+            let before = self.0.get(endpoint);
+            (
+                before.map_or(0, CachedProbe::failures),
+                rand::random::<u32>(),
+            )
+        });
+        endpoints.truncate(MAX_CONCURRENT_PROBES);
+        let call = |endpoint: Endpoint| async move {
+            let identity = raft.identify(endpoint.0, endpoint.1);
+            let identity = tokio::time::timeout(PROBE_TIMEOUT, identity).await;
+            (endpoint, identity.ok().and_then(Result::ok))
+        };
+        let answers = join_all(endpoints.into_iter().map(call)).await;
+        let now = clock::now();
+        self.0
+            .retain(|_, call| now < call.expires_at + PROBE_BACKOFF[1]);
+        for (endpoint, answer) in answers {
+            self.record(endpoint, answer, now);
+        }
+    }
+
+    fn record(&mut self, endpoint: Endpoint, result: Option<Identity>, now: Instant) {
+        let before = self.0.remove(&endpoint).map_or(0, |call| call.failures());
+        if self.0.len() >= MAX_ENDPOINTS {
+            self.0.pop_first();
+        }
+        let (result, valid_for) = if let Some(identity) = result {
+            (ProbeResult::Identity(identity), RESPONSE_TTL)
+        } else {
+            let backoff = PROBE_BACKOFF[0] * 2_u32.saturating_pow(before.min(10));
+            (
+                ProbeResult::NoResponse(before + 1),
+                backoff.min(PROBE_BACKOFF[1]),
+            )
+        };
+        let expires_at = now + valid_for;
+        self.0.insert(endpoint, CachedProbe { result, expires_at });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: ServerId = ServerId(2);
+
+    fn contact(matched: Option<u64>, silent: Option<u64>) -> BTreeMap<ServerId, Contact> {
+        let contact = Contact {
+            responsive: silent == Some(0),
+            since_response: silent.map(Duration::from_secs),
+            matched: matched.map(Index),
+        };
+        BTreeMap::from([(ID, contact)])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn learner_is_caught_up_while_responding_with_small_lag() {
+        let (mut history, start) = (ContactHistory::default(), clock::now());
+        let mut caught_up = |contact, last, second| {
+            let now = start + Duration::from_secs(second);
+            let records = history.update([ID].into_iter(), &contact, Index(last), now);
+            records[&ID].caught_up_for.as_secs()
+        };
+        assert_eq!(caught_up(contact(Some(4_000), Some(0)), 5_001, 1), 0);
+        assert_eq!(caught_up(contact(Some(5_000), Some(0)), 5_001, 2), 0);
+        assert_eq!(caught_up(contact(Some(5_000), Some(0)), 5_001, 9), 7);
+        // Both silence and lag reset the time.
+        assert_eq!(caught_up(contact(Some(5_000), Some(1)), 5_001, 10), 0);
+        assert_eq!(caught_up(contact(Some(5_000), Some(0)), 5_001, 11), 0);
+        assert_eq!(caught_up(contact(Some(5_000), Some(0)), 9_001, 12), 0);
+        assert_eq!(caught_up(contact(None, Some(0)), 9_001, 13), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_is_capped_at_leadership_duration() {
+        let (mut history, start) = (ContactHistory::default(), clock::now());
+        let mut silent = |contacts, second| {
+            let now = start + Duration::from_secs(second);
+            let records = history.update([ID].into_iter(), &contacts, Index(1), now);
+            records[&ID].silent_for.as_secs()
+        };
+        assert_eq!(silent(contact(None, Some(90)), 0), 0);
+        assert_eq!(silent(BTreeMap::new(), 7), 7);
+        assert_eq!(silent(contact(None, Some(3)), 8), 3);
+        assert_eq!(silent(contact(None, Some(0)), 9), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_endpoint_is_probed_with_growing_backoff() {
+        let (mut probes, endpoint) = (ProbeCache::default(), (ID, ([127, 0, 0, 1], 1).into()));
+        let mut backoffs = Vec::new();
+        for calls in 1..=8 {
+            let now = clock::now();
+            probes.record(endpoint, None, now);
+            let until = probes.0[&endpoint].expires_at;
+            let silence = ProbeResult::NoResponse(calls);
+            assert_eq!(
+                probes.fresh_results(now),
+                ProbeResults::from([(endpoint, silence)])
+            );
+            assert_eq!(probes.fresh_results(until), ProbeResults::new());
+            backoffs.push((until - now).as_millis());
+            tokio::time::advance(until - now).await;
+        }
+        assert_eq!(
+            backoffs,
+            [500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000]
+        );
+    }
+}

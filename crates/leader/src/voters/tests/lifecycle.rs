@@ -1,0 +1,231 @@
+//! Simulates clusters from their first failure to the last one they survive, applying each decision
+//! until none is left.
+
+use proptest::prelude::*;
+
+use super::*;
+
+/// A cluster, and which of its machines are running.
+struct Cluster {
+    autopilot: Autopilot,
+    servers: Vec<Server>,
+    /// Every machine ever started, and whether it is running.
+    machines: BTreeMap<u8, bool>,
+}
+
+impl Cluster {
+    fn new(count: u8) -> Self {
+        Self {
+            autopilot: Autopilot::default(),
+            servers: voters(1..=count),
+            machines: (1..=count).map(|number| (number, true)).collect(),
+        }
+    }
+
+    fn is_running(&self, server: &Server) -> bool {
+        let mut running = self.machines.iter().filter(|(_, runs)| **runs);
+        running.any(|(number, _)| id(*number) == server.id)
+    }
+
+    /// Returns the number of voters, and of running voters.
+    fn voters(&self) -> (usize, usize) {
+        let voters = || self.servers.iter().filter(|server| server.voter);
+        (
+            voters().count(),
+            voters().filter(|it| self.is_running(it)).count(),
+        )
+    }
+
+    fn has_majority(&self) -> bool {
+        let (all, running) = self.voters();
+        running > all / 2
+    }
+
+    /// Returns what a running leader decides, long after the last event.
+    fn next_change(&self) -> Option<MembershipChange> {
+        let leads = self
+            .servers
+            .iter()
+            .find(|it| it.voter && self.is_running(it))?;
+        let mut own = local_server(1, 0);
+        (own.id, own.peer) = (leads.id, leads.peer.clone());
+        own.autopilot = self.autopilot;
+        let mut known = Scenario {
+            servers: self.servers.clone(),
+            ..Scenario::default()
+        };
+        for (number, runs) in &self.machines {
+            let status = if *runs {
+                MemberStatus::Alive
+            } else {
+                MemberStatus::Failed
+            };
+            known.members.push(with_status(server(*number, 0), status));
+            known = known.responds_as(*number, peer(*number), ClusterRelation::NoCluster, false);
+            known = if *runs {
+                known.caught_up(*number, LONG)
+            } else {
+                known.silent(*number, 2 * LONG)
+            };
+        }
+        let Scenario {
+            members,
+            servers,
+            records,
+            calls,
+        } = &known;
+        plan(&own, members, servers, records, calls)
+            .change
+            .map(|it| it.0)
+    }
+
+    /// Applies decisions until none is left or the majority is lost.
+    fn settle(&mut self) {
+        let mut steps = 0;
+        while self.has_majority()
+            && let Some(change) = self.next_change()
+        {
+            self.apply(change);
+            assert!(self.has_majority(), "a change has cost the majority");
+            steps += 1;
+            assert!(steps < 50, "the servers never settle");
+        }
+    }
+
+    fn apply(&mut self, change: MembershipChange) {
+        match change {
+            MembershipChange::AddLearner(id, peer) => self.servers.push(Server {
+                id,
+                peer,
+                voter: false,
+            }),
+            MembershipChange::Promote(ids) => {
+                let promoted = self.servers.iter_mut().filter(|it| ids.contains(&it.id));
+                promoted.for_each(|server| server.voter = true);
+            }
+            MembershipChange::Remove(ids) => {
+                let mut removed = self.servers.iter().filter(|it| ids.contains(&it.id));
+                assert!(
+                    !removed.any(|it| self.is_running(it)),
+                    "a server that runs was removed"
+                );
+                self.servers.retain(|server| !ids.contains(&server.id));
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Kills these machines simultaneously.
+    fn kill(&mut self, numbers: &[u8]) -> usize {
+        for number in numbers {
+            self.machines.insert(*number, false);
+        }
+        self.settle();
+        self.voters().0
+    }
+
+    /// Starts a machine, new or not.
+    fn start(&mut self, number: u8) -> usize {
+        self.machines.insert(number, true);
+        self.settle();
+        self.voters().0
+    }
+}
+
+#[test]
+fn dead_voters_are_removed_when_that_lowers_quorum() {
+    type Kills = &'static [&'static [u8]];
+    // Initial servers, groups killed together, voters after each group, and whether writes still
+    // work.
+    let rows: [(u8, Kills, &[usize], bool); 9] = [
+        (3, &[&[3]], &[3], true),
+        (3, &[&[3], &[2]], &[3, 3], false),
+        (4, &[&[4]], &[3], true),
+        (5, &[&[5]], &[5], true),
+        (5, &[&[5, 4]], &[3], true),
+        (5, &[&[5], &[4], &[3]], &[5, 3, 3], true),
+        (5, &[&[5], &[4], &[3], &[2]], &[5, 3, 3, 3], false),
+        (7, &[&[7, 6, 5]], &[5], true),
+        (7, &[&[7, 6, 5], &[4], &[3]], &[5, 3, 3], true),
+    ];
+    for (count, kills, expected, writes) in rows {
+        let mut cluster = Cluster::new(count);
+        let voters: Vec<_> = kills.iter().map(|numbers| cluster.kill(numbers)).collect();
+        assert_eq!(voters, expected, "{count} servers, killed: {kills:?}");
+        assert_eq!(
+            cluster.has_majority(),
+            writes,
+            "{count} servers, killed: {kills:?}"
+        );
+    }
+}
+
+#[test]
+fn dead_voters_stay_if_configured() {
+    let with = |voters_min, removes_dead| {
+        let mut cluster = Cluster::new(5);
+        cluster.autopilot.min_voters = voters_min;
+        cluster.autopilot.cleanup_dead_servers = removes_dead;
+        cluster.kill(&[5, 4])
+    };
+    assert_eq!([with(3, true), with(5, true), with(3, false)], [3, 5, 5]);
+}
+
+#[test]
+fn majority_survives_replacement_then_another_failure() {
+    let mut cluster = Cluster::new(3);
+    cluster.kill(&[3]);
+    assert_eq!(
+        cluster.start(4),
+        3,
+        "the dead one goes when the new one votes"
+    );
+    assert_eq!(cluster.voters(), (3, 3));
+    cluster.kill(&[2]);
+    assert!(cluster.has_majority());
+    cluster.start(5);
+    cluster.kill(&[1]);
+    assert!(cluster.has_majority());
+}
+
+#[test]
+fn a_restart_never_costs_a_vote_of_three_or_five() {
+    for count in [3, 5] {
+        let mut cluster = Cluster::new(count);
+        for number in 1..=count {
+            cluster.kill(&[number]);
+            cluster.start(number);
+            assert_eq!(cluster.servers, voters(1..=count));
+        }
+    }
+}
+
+proptest! {
+    /// Machines die, return and are added in any order; after each event there is time to settle.
+    #[test]
+    fn autopilot_never_reduces_fault_tolerance(
+        count in 1..=7_u8,
+        events in prop::collection::vec((any::<bool>(), 1..=12_u8), 0..40),
+    ) {
+        let mut cluster = Cluster::new(count);
+        for (starts, number) in events {
+            if starts {
+                cluster.start(number);
+            } else if cluster.machines.contains_key(&number) {
+                let (before, _) = cluster.voters();
+                let after = cluster.kill(&[number]);
+                prop_assert!(after >= before.min(3), "{before} voters became {after}");
+            }
+            if !cluster.has_majority() {
+                return Ok(());
+            }
+            // At most one running server may be waiting for promotion; all others vote.
+            let (all, running) = cluster.voters();
+            let machines = cluster.machines.values().filter(|runs| **runs).count();
+            prop_assert!(running + 1 >= machines, "{running} of {machines} vote");
+            // No dead voter remains whose removal would lower the quorum.
+            let dead = all - running;
+            prop_assert!(dead <= 1, "{dead} of {all} voters are dead");
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Log messages about this node's services and checks.
+
+use herald_health::CheckResult;
+use herald_types::excerpt::truncate_utf8;
+use herald_types::{CheckId, Service, Status, is_dns_label};
+
+/// Maximum bytes of a check's output in a log line.
+const MAX_LOGGED_OUTPUT_BYTES: usize = 512;
+
+/// Logs that `service` was registered, by request or by file, replacing `before`.
+pub(super) fn service_registered(before: Option<&Service>, service: &Service) {
+    let (id, name) = (&service.id, service.name.as_str());
+    if before.is_none() {
+        tracing::info!(service = %id, name, "service registered");
+    }
+    if before.is_some_and(|before| before.name == service.name) || is_dns_label(name) {
+        return;
+    }
+    let dns_name = name.replace('_', "-");
+    if is_dns_label(&dns_name) {
+        tracing::warn!(
+            service = name,
+            "the service name is not a valid host name: most software cannot look it up over DNS, but finds it as {dns_name}"
+        );
+    } else {
+        tracing::warn!(
+            service = name,
+            "the service name is not a valid host name: most software cannot look it up over DNS"
+        );
+    }
+}
+
+/// Logs that a check changed status, or that its first result is critical.
+pub(super) fn status_changed(id: &CheckId, report: &CheckResult) {
+    let output = truncate_utf8(report.output.trim(), MAX_LOGGED_OUTPUT_BYTES);
+    match report.status {
+        Status::Critical => tracing::warn!(check = %id, output, "check is now critical"),
+        Status::Warning => tracing::info!(check = %id, output, "check is now warning"),
+        Status::Passing => tracing::info!(check = %id, "check is now passing"),
+    }
+}

@@ -1,0 +1,358 @@
+//! Decides what to persist for each change, and restores it at startup.
+//!
+//! A registration is first planned as the records that must be on disk before it is applied. All
+//! other changes are tracked by ID and written shortly afterwards: check results, adopted tags,
+//! services removed for being critical too long, and entries that files took over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_health::{CheckKind, CheckResult};
+use herald_types::{CheckId, ServiceId};
+
+use super::super::definition::{self, CheckDefinition, ServiceDefinition};
+use super::super::error::{RegisterError, UnknownCheck, UnknownService};
+use super::super::journal::{JournalContent, Record, SavedHealth};
+use super::{Core, ServiceMaintenance, is_removed_by_registration};
+
+/// The name under which an expiring drain is stored. Unlike a new record type, this is readable by
+/// earlier builds.
+const EXPIRING_DRAIN: &str = "Expiring Service Drain";
+
+/// The IDs whose journal records may be out of date, and the data still to be restored after
+/// startup.
+#[derive(Debug, Default)]
+pub(super) struct UnsavedChanges {
+    /// Whether there is a journal.
+    enabled: bool,
+    services: BTreeSet<ServiceId>,
+    checks: BTreeSet<CheckId>,
+    states: BTreeSet<CheckId>,
+    /// Incremented on every change of a check state.
+    state_changes: u64,
+    /// The saved results of checks that have not been registered again yet.
+    saved_reports: BTreeMap<CheckId, SavedReport>,
+    /// Checks that are waiting for a service that only the files define.
+    waiting: BTreeMap<CheckId, Arc<CheckDefinition>>,
+}
+
+/// The last result of a check before the restart.
+#[derive(Clone, Debug)]
+pub(super) struct SavedReport {
+    pub(super) report: CheckResult,
+    /// When the result expires, according to the current wall clock.
+    pub(super) until: Option<Instant>,
+}
+
+impl UnsavedChanges {
+    pub(super) fn mark_service(&mut self, id: &ServiceId) {
+        if self.enabled {
+            self.services.insert(id.clone());
+        }
+    }
+
+    pub(super) fn mark_check(&mut self, id: &CheckId) {
+        if self.enabled {
+            self.checks.insert(id.clone());
+            self.states.insert(id.clone());
+        }
+    }
+
+    pub(super) fn mark_state(&mut self, id: &CheckId) {
+        if self.enabled {
+            self.state_changes += 1;
+            self.states.insert(id.clone());
+        }
+    }
+
+    /// Takes the result that a check had before the restart.
+    pub(super) fn take_saved_report(&mut self, id: &CheckId) -> Option<SavedReport> {
+        self.saved_reports.remove(id)
+    }
+
+    /// Returns whether a check with this ID is waiting for its service.
+    pub(super) fn is_waiting(&self, id: &CheckId) -> bool {
+        self.waiting.contains_key(id)
+    }
+
+    /// Returns whether a check with this ID is waiting for a service other than `service`.
+    pub(super) fn is_waiting_for_other(&self, id: &CheckId, service: &ServiceId) -> bool {
+        let waiting = self.waiting.get(id);
+        waiting.is_some_and(|check| check.service_id.as_ref() != Some(service))
+    }
+}
+
+impl Core {
+    /// Restores the journal's contents and starts tracking changes. The `Duration` is the
+    /// wall-clock time since the epoch. Entries that are no longer allowed are logged and skipped.
+    pub(crate) fn restore(&mut self, now: Instant, wall_time: Duration, content: JournalContent) {
+        let saved = content
+            .states
+            .into_iter()
+            .map(|(id, SavedHealth { report, until })| {
+                let until = until.and_then(|until| until.checked_sub(wall_time));
+                let until = until.and_then(|remaining| now.checked_add(remaining));
+                (id, SavedReport { report, until })
+            });
+        self.unsaved.saved_reports = saved.collect();
+        for (id, service) in content.services {
+            if let Err(reason) = self.admit_service(&service) {
+                tracing::error!(service = %id, "cannot restore a persisted service: {reason}");
+                continue;
+            }
+            self.state.services.insert(id.clone(), service);
+            self.mark_service_dirty(id);
+        }
+        for (id, check) in content.checks {
+            self.restore_check(now, id, check);
+        }
+        // Enable tracking last, so that the restored entries are not written again.
+        self.unsaved.enabled = true;
+    }
+
+    /// Completes the restore once the files are loaded: each waiting check now has its service, or
+    /// is dropped.
+    pub(super) fn finish_restore(&mut self, now: Instant) {
+        for (id, check) in std::mem::take(&mut self.unsaved.waiting) {
+            // A check with this ID from the files takes precedence.
+            if self.state.check(&id).is_none() {
+                self.restore_check(now, id, check);
+            }
+        }
+        for (id, check) in std::mem::take(&mut self.unsaved.waiting) {
+            tracing::warn!(check = %id, "dropping a persisted check whose service no longer exists: {:?}", check.service_id);
+            self.unsaved.mark_check(&id);
+        }
+        self.unsaved.saved_reports.clear();
+    }
+
+    fn restore_check(&mut self, now: Instant, id: CheckId, check: Arc<CheckDefinition>) {
+        let service = check.service_id.as_ref();
+        let service = service.map(|service| self.state.service(service).cloned());
+        if let Some(None) = service {
+            self.unsaved.waiting.insert(id, check);
+            return;
+        }
+        let mut definition = CheckDefinition::clone(&check);
+        if definition.mechanism != CheckKind::Maintenance {
+            let checks = BTreeMap::from([(id.clone(), definition.clone())]);
+            if let Err(reason) = self.admit_checks(&checks) {
+                tracing::error!(check = %id, "cannot restore a persisted check: {reason}");
+                return;
+            }
+        }
+        // Restart the hold time, because registrars resync after an agent restart.
+        self.restart_drain_hold(now, &id);
+        if definition.mechanism == CheckKind::Maintenance && *definition.name == *EXPIRING_DRAIN {
+            if !self.is_drain_held(&id) {
+                self.unsaved.mark_check(&id);
+                return;
+            }
+            definition.name = ServiceMaintenance::Drain.check_name().into();
+            self.expiring_drains.insert(id.clone());
+        }
+        self.put_check(now, id, definition, service.flatten().as_ref());
+    }
+
+    /// Returns the records of all persisted registrations.
+    pub(crate) fn all_registrations(&self) -> Vec<Record> {
+        let services = self.state.services.keys();
+        let checks = self.state.checks().map(|local| &local.check.id);
+        services
+            .map(|id| self.service_record(id))
+            .chain(checks.map(|id| self.check_record(id)))
+            .filter(|record| matches!(record, Record::Service(_) | Record::Check(..)))
+            .collect()
+    }
+
+    /// Returns the records of all check states.
+    pub(crate) fn all_states(&self, now: Instant, wall_time: Duration) -> Vec<Record> {
+        let ids = self.state.checks().map(|local| &local.check.id);
+        ids.map(|id| self.state_record(id, now, wall_time))
+            .filter(|record| matches!(record, Record::State(..)))
+            .collect()
+    }
+
+    /// Returns whether anything needs to be written.
+    pub(crate) fn has_unsaved_changes(&self) -> bool {
+        let unsaved = &self.unsaved;
+        !(unsaved.services.is_empty() && unsaved.checks.is_empty() && unsaved.states.is_empty())
+    }
+
+    /// Takes the registrations that changed since the last call.
+    pub(crate) fn take_registrations(&mut self) -> Vec<Record> {
+        let services = std::mem::take(&mut self.unsaved.services);
+        let checks = std::mem::take(&mut self.unsaved.checks);
+        let services = services.iter().map(|id| self.service_record(id));
+        let checks = checks.iter().map(|id| self.check_record(id));
+        services.chain(checks).collect()
+    }
+
+    /// Takes the check states that changed since the last call, and returns the change count so
+    /// far.
+    pub(crate) fn take_states(&mut self, now: Instant, wall_time: Duration) -> (Vec<Record>, u64) {
+        let states = std::mem::take(&mut self.unsaved.states);
+        let states = states
+            .iter()
+            .map(|id| self.state_record(id, now, wall_time));
+        (states.collect(), self.unsaved.state_changes)
+    }
+
+    /// Returns the number of check state changes since startup.
+    pub(crate) fn state_change_count(&self) -> u64 {
+        self.unsaved.state_changes
+    }
+
+    /// Marks records as unsaved again after a failed write.
+    pub(crate) fn mark_unsaved(&mut self, records: &[Record]) {
+        for record in records {
+            match record {
+                Record::Service(service) => self.unsaved.mark_service(&service.id),
+                Record::RemoveService(id) => self.unsaved.mark_service(id),
+                Record::Check(id, _) | Record::RemoveCheck(id) => self.unsaved.mark_check(id),
+                Record::State(id, _) | Record::RemoveState(id) => self.unsaved.mark_state(id),
+            }
+        }
+    }
+
+    /// Compares written records with the state after applying them. Those that match, as most do,
+    /// need not be written again.
+    pub(crate) fn reconcile_written(&mut self, records: &[Record]) {
+        for record in records {
+            match record {
+                Record::Service(_) | Record::RemoveService(_) => {
+                    let id = match record {
+                        Record::Service(service) => &service.id,
+                        Record::RemoveService(id) => id,
+                        _ => continue,
+                    };
+                    if self.service_record(id) == *record {
+                        self.unsaved.services.remove(id);
+                    } else {
+                        self.unsaved.mark_service(id);
+                    }
+                }
+                Record::Check(id, _) | Record::RemoveCheck(id) => {
+                    if self.check_record(id) == *record {
+                        self.unsaved.checks.remove(id);
+                    } else {
+                        self.unsaved.mark_check(id);
+                    }
+                }
+                Record::State(..) | Record::RemoveState(_) => {}
+            }
+        }
+    }
+
+    fn service_record(&self, id: &ServiceId) -> Record {
+        match self.state.service(id) {
+            Some(service) if !self.files.defines_service(id) => {
+                Record::Service(Arc::clone(service))
+            }
+            _ => Record::RemoveService(id.clone()),
+        }
+    }
+
+    fn check_record(&self, id: &CheckId) -> Record {
+        match self.state.check(id) {
+            Some(_) if self.expiring_drains.contains(id) => self.expiring_record(id),
+            Some(local) if !self.files.defines_check(id) => {
+                Record::Check(local.check.id.clone(), Arc::clone(&local.definition))
+            }
+            _ => Record::RemoveCheck(id.clone()),
+        }
+    }
+
+    fn expiring_record(&self, id: &CheckId) -> Record {
+        let Some(local) = self.state.check(id) else {
+            return Record::RemoveCheck(id.clone());
+        };
+        let definition = CheckDefinition {
+            name: EXPIRING_DRAIN.into(),
+            ..CheckDefinition::clone(&local.definition)
+        };
+        Record::Check(id.clone(), Arc::new(definition))
+    }
+
+    fn state_record(&self, id: &CheckId, now: Instant, wall_time: Duration) -> Record {
+        let (Some(local), Some(machine)) = (self.state.check(id), self.machines.get(id)) else {
+            return Record::RemoveState(id.clone());
+        };
+        let report = CheckResult {
+            status: local.check.status,
+            output: local.check.output.clone(),
+        };
+        let remaining = machine
+            .expires()
+            .map(|at| at.saturating_duration_since(now));
+        let until = remaining.and_then(|remaining| wall_time.checked_add(remaining));
+        Record::State(local.check.id.clone(), SavedHealth { report, until })
+    }
+}
+
+/// The records that each change must persist before it is applied. Each method fails when the
+/// change would.
+impl Core {
+    pub(crate) fn plan_register_service(
+        &self,
+        definition: &ServiceDefinition,
+        replace_checks: bool,
+    ) -> Result<Vec<Record>, RegisterError> {
+        let (mut service, checks) = definition::assign_check_ids(definition.clone())?;
+        self.admit_service(&service)?;
+        self.admit_checks(&checks)?;
+        definition::add_tagged_addresses(&mut service);
+        let replaced = self.state.checks_of(&service.id).into_iter();
+        let replaced =
+            replaced.filter(|id| is_removed_by_registration(id, &checks, replace_checks));
+        let before = self.state.service(&service.id).map(AsRef::as_ref);
+        let record = |id| {
+            if self.drain_survives(&id, before, &service) {
+                self.expiring_record(&id)
+            } else {
+                Record::RemoveCheck(id)
+            }
+        };
+        let mut records: Vec<_> = replaced.map(record).collect();
+        records.extend(self.move_records(&self.plan_moves(&checks)?));
+        records.push(Record::Service(Arc::new(service)));
+        let checks = checks.into_iter();
+        records.extend(checks.map(|(id, check)| Record::Check(id, Arc::new(check))));
+        Ok(records)
+    }
+
+    pub(crate) fn plan_deregister_service(
+        &self,
+        id: &ServiceId,
+    ) -> Result<Vec<Record>, UnknownService> {
+        let service = self.state.service(id);
+        let service = service.ok_or_else(|| UnknownService { id: id.to_string() })?;
+        let mut records = vec![Record::RemoveService(service.id.clone())];
+        let checks = self.state.checks_of(id).into_iter();
+        records.extend(checks.map(Record::RemoveCheck));
+        Ok(records)
+    }
+
+    pub(crate) fn plan_register_check(
+        &self,
+        definition: &CheckDefinition,
+    ) -> Result<Vec<Record>, RegisterError> {
+        let (checks, _) = self.validate_standalone_check(definition.clone())?;
+        let moves = self.plan_moves(&checks)?;
+        let checks = checks.into_iter();
+        let checks = checks.map(|(id, check)| Record::Check(id, Arc::new(check)));
+        Ok(self.move_records(&moves).chain(checks).collect())
+    }
+
+    pub(crate) fn plan_deregister_check(&self, id: &CheckId) -> Result<Vec<Record>, UnknownCheck> {
+        let local = self.state.check(id);
+        let local = local.ok_or_else(|| UnknownCheck { id: id.to_string() })?;
+        Ok(vec![Record::RemoveCheck(local.check.id.clone())])
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,297 @@
+use super::*;
+use crate::Limits;
+use crate::ServiceMaintenance;
+use crate::definition::tests::{service, ttl};
+use crate::files::{FileDefinitions, Located};
+use herald_base::clock;
+use herald_types::Status;
+
+use super::super::tests::{WALL, restarted};
+
+fn core() -> Core {
+    let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
+    core.restore(clock::now(), WALL, JournalContent::default());
+    core
+}
+
+fn register(core: &mut Core, port: u16, checks: &[CheckDefinition]) {
+    let definition = with_port(port, checks);
+    core.register_service(clock::now(), definition, false)
+        .unwrap();
+}
+
+fn with_port(port: u16, checks: &[CheckDefinition]) -> ServiceDefinition {
+    let mut web = service("web", "web");
+    web.port = port;
+    ServiceDefinition {
+        service: web,
+        checks: checks.to_vec(),
+    }
+}
+
+fn id(text: &str) -> CheckId {
+    text.parse().unwrap()
+}
+
+fn report(core: &mut Core, now: Instant, status: Status, output: &str) {
+    let output = output.into();
+    core.update_ttl(now, &id("service:web"), CheckResult { status, output })
+        .unwrap();
+}
+
+fn last_result(core: &Core) -> (Status, &str) {
+    let local = core.state().check(&id("service:web")).unwrap();
+    (local.check.status, &local.check.output)
+}
+
+fn load_files(core: &mut Core, services: Vec<ServiceDefinition>) {
+    let services = services.into_iter();
+    let services = services.map(|definition| Located {
+        location: "web.json:1".into(),
+        definition,
+    });
+    let definitions = FileDefinitions {
+        services: services.collect(),
+        checks: Vec::new(),
+    };
+    core.load(clock::now(), &definitions, Limits::default())
+        .unwrap();
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn restored_report_keeps_its_remaining_ttl() {
+    let now = clock::now();
+    let mut before = core();
+    register(&mut before, 80, &[ttl("", 10)]);
+    report(&mut before, now, Status::Passing, "well");
+    let mut core = restarted(&before, now, WALL + 4 * SECOND);
+    assert_eq!(last_result(&core), (Status::Passing, "well"));
+    core.tick(now + 5 * SECOND);
+    assert_eq!(last_result(&core), (Status::Passing, "well"));
+    core.tick(now + 7 * SECOND);
+    let expired = "TTL expired (last output before timeout follows): well";
+    assert_eq!(last_result(&core), (Status::Critical, expired));
+}
+
+#[test]
+fn report_that_expired_during_restart_is_critical() {
+    let now = clock::now();
+    let mut before = core();
+    register(&mut before, 80, &[ttl("", 10)]);
+    report(&mut before, now, Status::Warning, "so so");
+    let core = restarted(&before, now, WALL + 11 * SECOND);
+    let expired = "TTL expired (last output before timeout follows): so so";
+    assert_eq!(last_result(&core), (Status::Critical, expired));
+}
+
+#[test]
+fn clock_set_back_does_not_extend_ttl() {
+    let now = clock::now();
+    let mut before = core();
+    register(&mut before, 80, &[ttl("", 10)]);
+    report(&mut before, now, Status::Passing, "well");
+    let mut core = restarted(&before, now, WALL.saturating_sub(3_600 * SECOND));
+    assert_eq!(last_result(&core).0, Status::Passing);
+    core.tick(now + 11 * SECOND);
+    assert_eq!(last_result(&core).0, Status::Critical);
+}
+
+#[test]
+fn critical_status_survives_restart() {
+    let now = clock::now();
+    let mut before = core();
+    let passing = CheckDefinition {
+        status: Some(Status::Passing),
+        ..ttl("", 10)
+    };
+    register(&mut before, 80, &[passing]);
+    before.tick(now + 11 * SECOND);
+    assert_eq!(last_result(&before), (Status::Critical, "TTL expired"));
+    let mut core = restarted(&before, now + 11 * SECOND, WALL + 60 * SECOND);
+    assert_eq!(last_result(&core), (Status::Critical, "TTL expired"));
+    // And a report brings it back.
+    report(&mut core, now + 12 * SECOND, Status::Passing, "back");
+    assert_eq!(last_result(&core), (Status::Passing, "back"));
+}
+
+#[test]
+fn restored_check_keeps_status_until_first_run() {
+    let settings = herald_health::CheckSettings {
+        tcp: "127.0.0.1:1".into(),
+        interval: 10 * SECOND,
+        ..Default::default()
+    };
+    let mechanism = CheckKind::from_settings(settings).unwrap();
+    let mut found = JournalContent::default();
+    let check = Arc::new(CheckDefinition {
+        name: "port".into(),
+        ..CheckDefinition::new(mechanism)
+    });
+    found.apply(Record::Check(id("service:web"), check));
+    let report = CheckResult {
+        status: Status::Passing,
+        output: "open".into(),
+    };
+    let until = None;
+    found.apply(Record::State(
+        id("service:web"),
+        SavedHealth { report, until },
+    ));
+    let now = clock::now();
+    let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
+    core.restore(now, WALL, found);
+    assert_eq!(last_result(&core), (Status::Passing, "open"));
+    core.tick(now + 11 * SECOND);
+    let start = core.take_run(crate::scheduler::RunClass::Light).unwrap();
+    let refused = CheckResult {
+        status: Status::Critical,
+        output: "closed".into(),
+    };
+    core.finish_run(now, &start.run.id, start.run.number, Some(refused));
+    assert_eq!(last_result(&core), (Status::Critical, "closed"));
+}
+
+#[test]
+fn maintenance_survives_restart() {
+    let now = clock::now();
+    let mut before = core();
+    register(&mut before, 80, &[]);
+    before.set_node_maintenance(now, Some("disks"));
+    let web = "web".parse().unwrap();
+    before
+        .set_service_maintenance(now, &web, ServiceMaintenance::Manual, Some(""))
+        .unwrap();
+    let mut core = restarted(&before, now, WALL);
+    let node = core.state().check(&id("_node_maintenance")).unwrap();
+    assert_eq!(
+        (node.check.status, &*node.check.notes),
+        (Status::Critical, "disks")
+    );
+    let of_service = id("_service_maintenance:web");
+    assert!(
+        core.state()
+            .check(&of_service)
+            .unwrap()
+            .check
+            .is_maintenance()
+    );
+    core.set_service_maintenance(now, &web, ServiceMaintenance::Manual, None)
+        .unwrap();
+    let core = restarted(&core, now, WALL);
+    assert!(core.state().check(&of_service).is_none());
+}
+
+#[test]
+fn files_override_journal_and_keep_checks_added_over_http() {
+    let now = clock::now();
+    let mut before = core();
+    register(&mut before, 80, &[]);
+    // Now the files define it, too.
+    let mut core = restarted(&before, now, WALL);
+    load_files(&mut core, vec![with_port(81, &[])]);
+    let port = |core: &Core| core.state().service(&"web".parse().unwrap()).unwrap().port;
+    assert_eq!(port(&core), 81);
+    let none = core.take_registrations();
+    assert_eq!(none, [Record::RemoveService("web".parse().unwrap())]);
+    let added = CheckDefinition {
+        name: "added".into(),
+        service_id: Some("web".parse().unwrap()),
+        ..ttl("added", 10)
+    };
+    core.register_check(now, added).unwrap();
+    let kept = core.all_registrations();
+    assert!(matches!(kept.as_slice(), [Record::Check(check, _)] if *check == id("added")));
+    let mut core = restarted(&core, now, WALL);
+    assert!(core.state().check(&id("added")).is_none());
+    load_files(&mut core, vec![with_port(82, &[])]);
+    assert_eq!(port(&core), 82);
+    assert!(core.state().check(&id("added")).is_some());
+    // Without the service there is nothing to check.
+    let mut core = restarted(&core, now, WALL);
+    load_files(&mut core, Vec::new());
+    assert!(core.state().check(&id("added")).is_none());
+    let changes = core.take_registrations();
+    assert_eq!(changes, [Record::RemoveCheck(id("added"))]);
+}
+
+#[test]
+fn planned_records_match_applied_state() {
+    let now = clock::now();
+    let mut core = core();
+    let first = with_port(80, &[ttl("", 10), ttl("own", 20)]);
+    let plan = core.plan_register_service(&first, false).unwrap();
+    core.register_service(now, first, false).unwrap();
+    core.reconcile_written(&plan);
+    assert!(core.take_registrations().is_empty());
+    let second = with_port(81, &[ttl("own", 30)]);
+    let plan = core.plan_register_service(&second, true).unwrap();
+    assert!(plan.contains(&Record::RemoveCheck(id("service:web:1"))));
+    core.register_service(now, second, true).unwrap();
+    core.reconcile_written(&plan);
+    assert!(core.take_registrations().is_empty());
+    let web = "web".parse().unwrap();
+    let plan = core.plan_deregister_service(&web).unwrap();
+    core.deregister_service(&web).unwrap();
+    core.reconcile_written(&plan);
+    assert!(core.take_registrations().is_empty());
+    let (states, _) = core.take_states(now, WALL);
+    let gone = states.iter();
+    assert!(gone.clone().count() > 0);
+    assert!(
+        gone.clone()
+            .all(|record| matches!(record, Record::RemoveState(_)))
+    );
+}
+
+#[test]
+fn persisted_but_unapplied_change_is_reverted() {
+    let mut core = core();
+    let plan = core.plan_register_service(&with_port(80, &[ttl("", 10)]), false);
+    core.reconcile_written(&plan.unwrap());
+    let changes = core.take_registrations();
+    let expected = [
+        Record::RemoveService("web".parse().unwrap()),
+        Record::RemoveCheck(id("service:web")),
+    ];
+    assert_eq!(changes, expected);
+}
+
+#[test]
+fn reaped_service_is_removed_from_journal() {
+    let now = clock::now();
+    let mut core = core();
+    let reaped = CheckDefinition {
+        status: Some(Status::Critical),
+        deregister_critical_service_after: Some(60 * SECOND),
+        ..ttl("", 10)
+    };
+    register(&mut core, 80, &[reaped]);
+    drop(core.take_registrations());
+    core.tick(now + 61 * SECOND);
+    let changes = core.take_registrations();
+    assert!(changes.contains(&Record::RemoveService("web".parse().unwrap())));
+    assert!(core.all_registrations().is_empty());
+}
+
+#[test]
+fn script_checks_are_not_restored_once_disabled() {
+    let now = clock::now();
+    let limits = Limits {
+        enable_script_checks: true,
+        ..Limits::default()
+    };
+    let mut before = Core::new(limits, false, "n1".parse().unwrap(), 7);
+    before.restore(now, WALL, JournalContent::default());
+    let settings = herald_health::CheckSettings {
+        args: vec!["true".into()],
+        interval: 10 * SECOND,
+        ..Default::default()
+    };
+    let program = CheckDefinition::new(CheckKind::from_settings(settings).unwrap());
+    register(&mut before, 80, &[program]);
+    let core = restarted(&before, now, WALL);
+    assert!(core.state().service(&"web".parse().unwrap()).is_some());
+    assert!(core.state().check(&id("service:web")).is_none());
+}

@@ -1,0 +1,331 @@
+//! Tests of when checks run and how their results are handled.
+
+use herald_health::CheckSettings;
+
+use super::*;
+use crate::scheduler::RunClass;
+
+/// Returns a TCP check with the given interval in seconds.
+fn tcp(id: &str, target: &str, interval: u64) -> CheckDefinition {
+    let settings = CheckSettings {
+        tcp: target.to_owned(),
+        interval: seconds(interval),
+        ..CheckSettings::default()
+    };
+    CheckDefinition {
+        id: Some(check(id)),
+        ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
+    }
+}
+
+fn alias(id: &str, service: &str) -> CheckDefinition {
+    let settings = CheckSettings {
+        alias_service: service.to_owned(),
+        ..CheckSettings::default()
+    };
+    CheckDefinition {
+        id: Some(check(id)),
+        ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
+    }
+}
+
+impl Fixture {
+    /// Takes the runs that are ready to start, in order, and returns their IDs and numbers.
+    fn take_runs(&mut self) -> Vec<(String, u64)> {
+        let mut started = Vec::new();
+        while let Some(start) = self.core.take_run(RunClass::Light) {
+            started.push((start.run.id.to_string(), start.run.number));
+            // The test finishes the run itself and ignores its cancellation token.
+        }
+        started
+    }
+
+    /// Advances time by `count` seconds, one at a time. Returns the seconds at which a run started.
+    fn runs_in(&mut self, count: u64) -> Vec<u64> {
+        let mut at = Vec::new();
+        for second in 1..=count {
+            self.advance_secs(1);
+            for (id, number) in self.take_runs() {
+                at.push(second);
+                self.finish(&id, number, Status::Passing);
+            }
+        }
+        at
+    }
+
+    fn finish(&mut self, id: &str, number: u64, status: Status) {
+        let report = CheckResult {
+            status,
+            output: "ran".into(),
+        };
+        self.core
+            .finish_run(self.now, &check(id), number, Some(report));
+    }
+}
+
+#[test]
+fn new_check_runs_immediately_and_then_on_schedule() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.core.tick(agent.now);
+    let started = agent.take_runs();
+    let [(id, number)] = &started[..] else {
+        panic!("one run: {started:?}");
+    };
+    agent.finish(id, *number, Status::Passing);
+    assert_eq!(agent.checks(), ["a passing ran"]);
+    let turns = agent.runs_in(30);
+    let [first, second, third] = turns[..] else {
+        panic!("expected one run per interval: {turns:?}");
+    };
+    assert!(first <= 10);
+    assert_eq!((second - first, third - second), (10, 10));
+}
+
+#[test]
+fn check_registered_as_passing_waits_for_its_schedule() {
+    let mut agent = Fixture::new();
+    let mut passing = tcp("a", "127.0.0.1:1", 3_600);
+    passing.status = Some(Status::Passing);
+    agent.register("web", &[passing]);
+    assert_eq!(agent.runs_in(1).len(), 0);
+}
+
+#[test]
+fn first_result_is_synced_immediately_and_later_outputs_are_deferred() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.take_dirty();
+    let run = |agent: &mut Fixture, output: &str| {
+        agent.advance_secs(10);
+        let (id, number) = agent.take_runs().remove(0);
+        let report = CheckResult {
+            status: Status::Critical,
+            output: output.into(),
+        };
+        agent
+            .core
+            .finish_run(agent.now, &check(&id), number, Some(report));
+        agent.take_dirty()
+    };
+    // The status stays critical; only the output is new.
+    assert_eq!(run(&mut agent, "refused"), ["a"]);
+    assert_eq!(run(&mut agent, "no route"), [] as [&str; 0]);
+    // A new target makes it a different check, whose first result is synced immediately again.
+    agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
+    agent.take_dirty();
+    assert_eq!(run(&mut agent, "timeout"), ["a"]);
+}
+
+#[test]
+fn early_runs_are_limited_to_fifty_per_second() {
+    let mut agent = Fixture::new();
+    for number in 0..500 {
+        let definition = tcp(&format!("c{number}"), "127.0.0.1:1", 3_600);
+        agent.core.register_check(agent.now, definition).unwrap();
+    }
+    let mut runs = Vec::new();
+    for _ in 0..4 {
+        agent.advance_secs(1);
+        runs.push(agent.take_runs().len());
+    }
+    // A few checks also reach their first scheduled run.
+    assert!(
+        runs.iter().all(|count| (50..=53).contains(count)),
+        "{runs:?}"
+    );
+}
+
+#[test]
+fn runs_are_spread_over_the_interval() {
+    let mut agent = Fixture::new();
+    for number in 0..1_000 {
+        let id = format!("c{number}");
+        let definition = tcp(&id, "127.0.0.1:1", 10);
+        agent.core.register_check(agent.now, definition).unwrap();
+    }
+    // In the first interval, some checks also run early.
+    for second in 0..10 {
+        agent.advance_secs(1);
+        let started = agent.take_runs();
+        assert!(started.len() <= 200, "second {second}: {}", started.len());
+        for (id, number) in started {
+            agent.finish(&id, number, Status::Passing);
+        }
+    }
+    for round in 1..3 {
+        let mut in_second = [0; 10];
+        for count in &mut in_second {
+            agent.advance_secs(1);
+            for (id, number) in agent.take_runs() {
+                *count += 1;
+                agent.finish(&id, number, Status::Passing);
+            }
+        }
+        assert_eq!(in_second.iter().sum::<u32>(), 1_000, "round {round}");
+        let even = in_second.iter().all(|count| (60..=140).contains(count));
+        assert!(even, "round {round}: {in_second:?}");
+    }
+}
+
+#[test]
+fn same_seed_gives_same_schedule() {
+    let due = || {
+        let mut agent = Fixture::new();
+        agent.register("web", &[tcp("a", "127.0.0.1:1", 60)]);
+        agent.core.tick(agent.now);
+        agent.core.next_deadline().unwrap() - agent.now
+    };
+    assert_eq!(due(), due());
+    assert!(due() < seconds(60));
+}
+
+#[test]
+fn unchanged_check_keeps_its_schedule() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.runs_in(10);
+    let first = agent.runs_in(10);
+    let [turn] = first[..] else {
+        panic!("one run in one interval: {first:?}");
+    };
+    let mut again = Vec::new();
+    for second in 1..=10 {
+        agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+        again.extend(agent.runs_in(1).iter().map(|_| second));
+    }
+    assert_eq!(again, [turn]);
+}
+
+#[test]
+fn run_in_flight_survives_identical_registration() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.advance_secs(10);
+    let start = agent.core.take_run(RunClass::Light).unwrap();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    assert!(!start.run.stop.is_cancelled());
+    agent.finish("a", start.run.number, Status::Passing);
+    assert_eq!(agent.checks(), ["a passing ran"]);
+}
+
+#[test]
+fn result_of_replaced_definition_is_ignored() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.advance_secs(10);
+    let start = agent.core.take_run(RunClass::Light).unwrap();
+    agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
+    assert!(start.run.stop.is_cancelled(), "nobody waits for it");
+    agent.finish("a", start.run.number, Status::Passing);
+    assert_eq!(agent.checks(), ["a critical"]);
+    // Once immediately, and once on schedule.
+    assert_eq!(agent.runs_in(10).len(), 2);
+    assert_eq!(agent.checks(), ["a passing ran"]);
+}
+
+#[test]
+fn removed_check_is_neither_started_nor_reported() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10), tcp("b", "x:1", 10)]);
+    agent.advance_secs(10);
+    let start = agent.core.take_run(RunClass::Light).unwrap();
+    agent
+        .core
+        .deregister_service(&"w1".parse().unwrap())
+        .unwrap();
+    assert!(start.run.stop.is_cancelled());
+    assert_eq!(agent.take_runs(), []);
+    agent.finish("a", start.run.number, Status::Passing);
+    assert_eq!(agent.checks(), [] as [&str; 0]);
+    assert_eq!(agent.core.next_deadline(), None);
+}
+
+#[test]
+fn slow_run_is_not_started_twice() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.advance_secs(10);
+    let started = agent.take_runs();
+    let [(id, number)] = &started[..] else {
+        panic!("one run: {started:?}");
+    };
+    agent.advance_secs(20);
+    assert_eq!(agent.take_runs(), []);
+    agent.finish(id, *number, Status::Passing);
+    assert_eq!(agent.runs_in(10).len(), 1);
+}
+
+#[test]
+fn abandoned_run_changes_nothing_and_is_rescheduled() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    agent.advance_secs(10);
+    let (id, number) = agent.take_runs().remove(0);
+    agent.core.finish_run(agent.now, &check(&id), number, None);
+    assert_eq!(agent.checks(), ["a critical"]);
+    assert_eq!(agent.runs_in(10).len(), 1);
+}
+
+#[test]
+fn alias_runs_immediately_and_on_every_change_of_its_target() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[ttl("up", 1_000)]);
+    agent
+        .core
+        .register_check(agent.now, alias("follows", "w1"))
+        .unwrap();
+    let looks = |agent: &mut Fixture| {
+        agent.core.tick(agent.now);
+        let started = agent.take_runs();
+        for (id, number) in &started {
+            agent.finish(id, *number, Status::Passing);
+        }
+        started.len()
+    };
+    assert_eq!(looks(&mut agent), 1);
+    assert_eq!(looks(&mut agent), 0);
+    agent.report("up", Status::Passing, "").unwrap();
+    assert_eq!(looks(&mut agent), 1);
+    agent.core.set_node_maintenance(agent.now, Some(""));
+    assert_eq!(looks(&mut agent), 1);
+    assert_eq!(looks(&mut agent), 0);
+}
+
+#[test]
+fn critical_service_is_deregistered_exactly_on_time() {
+    let mut agent = Fixture::new();
+    let mut reaping = tcp("a", "127.0.0.1:1", 10);
+    reaping.deregister_critical_service_after = Some(seconds(90));
+    agent.register("web", &[reaping]);
+    agent.advance_secs(10);
+    let (id, number) = agent.take_runs().remove(0);
+    agent.finish(&id, number, Status::Critical);
+    for _ in 0..89 {
+        agent.advance_secs(1);
+        for (id, number) in agent.take_runs() {
+            agent.finish(&id, number, Status::Critical);
+        }
+        assert_eq!(agent.core.state().services().count(), 1);
+    }
+    agent.advance_secs(1);
+    assert_eq!(agent.core.state().services().count(), 0);
+    assert_eq!(agent.core.next_deadline(), None);
+}
+
+#[test]
+fn checks_are_counted_by_status() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[ttl("a", 10), ttl("b", 10), ttl("c", 10)]);
+    agent.report("a", Status::Passing, "").unwrap();
+    agent.report("b", Status::Warning, "").unwrap();
+    agent.register("web", &[ttl("a", 10)]);
+    let counts = |agent: &Fixture| {
+        [Status::Passing, Status::Warning, Status::Critical]
+            .map(|status| agent.core.state().count(status))
+    };
+    assert_eq!(counts(&agent), [1, 1, 1]);
+    agent.core.deregister_check(&check("b")).unwrap();
+    agent.advance_secs(10);
+    assert_eq!(counts(&agent), [0, 0, 2]);
+}

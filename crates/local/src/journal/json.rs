@@ -1,0 +1,180 @@
+//! The JSON encoding of services and checks in the journal.
+//!
+//! Decoding reuses the parser for files and request bodies, and this module handles the fields that
+//! the journal names differently. Fields are only ever added, and a missing one takes its type's
+//! default.
+
+use data_encoding::BASE64;
+use serde::Serialize;
+
+use herald_api::wire::{Map, NodeService, ServiceAddress, Weights};
+use herald_base::document::Fields;
+use herald_health::CheckKind;
+use herald_types::{CheckId, PassthroughFields, Service, ServiceId, Status};
+
+use crate::definition::CheckDefinition;
+use crate::parse::{DefinitionError, RawCheck, validate_service};
+
+/// Writes the members of one JSON object.
+pub(super) struct ObjectWriter<'a>(&'a mut Vec<u8>);
+
+impl ObjectWriter<'_> {
+    /// Appends an object whose members `fill` writes.
+    pub(super) fn write(out: &mut Vec<u8>, fill: impl FnOnce(&mut ObjectWriter<'_>)) {
+        out.push(b'{');
+        fill(&mut ObjectWriter(out));
+        out.push(b'}');
+    }
+
+    /// Writes a member's key, and returns the buffer for its value.
+    pub(super) fn key(&mut self, key: &str) -> &mut Vec<u8> {
+        let comma = if self.0.ends_with(b"{") { "" } else { "," };
+        for text in [comma, "\"", key, "\":"] {
+            self.0.extend_from_slice(text.as_bytes());
+        }
+        self.0
+    }
+
+    /// Writes a member.
+    pub(super) fn required(&mut self, key: &str, value: impl Serialize) {
+        serde_json::to_writer(self.key(key), &value).expect("records hold no maps");
+    }
+
+    /// Writes a member unless it has its default value.
+    pub(super) fn optional<T: Serialize + Default + PartialEq>(&mut self, key: &str, value: &T) {
+        if *value != T::default() {
+            self.required(key, value);
+        }
+    }
+}
+
+pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
+    let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
+    let tagged = tagged.map(|(label, at)| (label, at.address.to_string(), at.port));
+    let (weights, rest) = (service.weights, service.passthrough.as_ref());
+    out.required("id", service.id.as_str());
+    out.required("name", service.name.as_str());
+    out.optional("tags", &service.tags);
+    out.optional("address", &service.address.to_string());
+    out.optional("port", &service.port);
+    out.optional("meta", &service.meta.iter().collect::<Vec<_>>());
+    out.required("weights", (weights.passing, weights.warning));
+    out.optional("enable_tag_override", &service.enable_tag_override);
+    out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
+    out.optional("rest", &rest.map(|rest| BASE64.encode(rest.as_bytes())));
+}
+
+pub(super) fn read_service(fields: &mut Fields<'_>) -> Result<Service, DefinitionError> {
+    let (passing, warning) = fields.get_with("weights", |it| it.deserialize());
+    let tagged: Vec<_> = fields.get_with("tagged_addresses", |it| it.deserialize());
+    let tagged = tagged
+        .into_iter()
+        .map(|(label, address, port)| (label, ServiceAddress { address, port }));
+    let mut service = validate_service(NodeService {
+        weights: Some(Weights { passing, warning }),
+        tagged_addresses: Some(Map(tagged.collect())),
+        ..NodeService::from_fields(fields, "Name")
+    })?;
+    let decode = |text: &str| BASE64.decode(text.as_bytes());
+    service.passthrough =
+        PassthroughFields::new(fields.get_with("rest", |it| it.parse("Base64", decode)));
+    Ok(service)
+}
+
+pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut ObjectWriter<'_>) {
+    let service_id = check.service_id.as_ref();
+    out.required("id", id.as_str());
+    out.required("name", &check.name);
+    // The ID that the check requested, if it was moved to another.
+    out.optional("asked_id", &check.id.as_ref().map(CheckId::as_str));
+    out.optional("notes", &check.notes);
+    out.optional("status", &check.status.map(Status::as_str));
+    out.optional("service_id", &service_id.map(ServiceId::as_str));
+    out.optional("deregister_after", &check.deregister_critical_service_after);
+    out.optional("success_before_passing", &check.success_before_passing);
+    out.optional("failures_before_warning", &check.failures_before_warning);
+    out.optional("failures_before_critical", &check.failures_before_critical);
+    out.optional("output_octets_max", &check.max_output_bytes);
+    if let Some(schedule) = check.mechanism.schedule() {
+        out.required("interval", schedule.interval);
+        out.required("timeout", schedule.timeout);
+    }
+    write_mechanism(&check.mechanism, out);
+}
+
+pub(super) fn read_check(
+    fields: &mut Fields<'_>,
+) -> Result<(CheckId, CheckDefinition), DefinitionError> {
+    let id = fields.get::<String>("id").parse()?;
+    fields.alias("asked_id", "ID");
+    fields.alias("deregister_after", "DeregisterCriticalServiceAfter");
+    fields.alias("output_octets_max", "OutputMaxSize");
+    fields.alias("container", "DockerContainerID");
+    let mut draft = RawCheck::from_fields(fields);
+    draft.is_maintenance = fields.get("maintenance");
+    let (it, tls) = (&mut draft.settings, fields.get("tls"));
+    (it.tcp_use_tls, it.grpc_use_tls, it.h2ping_use_tls) = (tls, tls, tls);
+    Ok((id, draft.into_definition()?))
+}
+
+fn write_mechanism(mechanism: &CheckKind, out: &mut ObjectWriter<'_>) {
+    let kind = mechanism.check_type().as_str();
+    match mechanism {
+        CheckKind::Maintenance => out.required(kind, true),
+        CheckKind::Ttl(ttl) => out.required(kind, ttl),
+        CheckKind::Http(_, http) => {
+            out.required(kind, &http.url);
+            out.optional("header", &http.header);
+            out.optional("method", &http.method);
+            out.optional("body", &http.body);
+            out.optional("disable_redirects", &http.disable_redirects);
+            out.optional("tls_skip_verify", &http.tls_skip_verify);
+            out.optional("tls_server_name", &http.tls_server_name);
+        }
+        CheckKind::Tcp {
+            target,
+            tls,
+            tls_skip_verify,
+            tls_server_name,
+            ..
+        }
+        | CheckKind::Grpc {
+            target,
+            tls,
+            tls_skip_verify,
+            tls_server_name,
+            ..
+        } => {
+            out.optional("tls", tls);
+            out.optional("tls_skip_verify", tls_skip_verify);
+            out.optional("tls_server_name", tls_server_name);
+            out.required(kind, target);
+        }
+        CheckKind::H2Ping {
+            target,
+            tls,
+            tls_skip_verify,
+            ..
+        } => {
+            out.optional("tls", tls);
+            out.optional("tls_skip_verify", tls_skip_verify);
+            out.required(kind, target);
+        }
+        CheckKind::Udp(_, target) | CheckKind::OsService(_, target) => out.required(kind, target),
+        CheckKind::Script(_, args) => out.required("args", args),
+        CheckKind::Docker {
+            container,
+            shell,
+            args,
+            ..
+        } => {
+            out.optional("args", args);
+            out.required("container", container);
+            out.optional("shell", shell);
+        }
+        CheckKind::Alias { node, service } => {
+            out.optional("alias_node", node);
+            out.optional("alias_service", service);
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Persists registrations and check states, so that a restarted agent resumes where it stopped.
+//!
+//! This module owns the directory `local` in the data directory. The file `registrations` holds
+//! what was registered over HTTP (services, checks and maintenance), and `checks` holds each
+//! check's last result. Both are journals of checksummed lines. A registration is synced to disk
+//! before it is acknowledged. A TTL report is written before it is acknowledged but not synced, so
+//! a machine crash can lose it. Results of check runs are written within a second. Definitions from
+//! configuration files are not persisted, only the results of their checks. The file `lock`
+//! restricts the directory to one agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use herald_types::{CheckId, Service, ServiceId};
+
+use super::definition::CheckDefinition;
+
+mod file;
+mod json;
+mod record;
+
+use file::{Journal, JournalKind};
+pub(super) use record::{Record, SavedHealth};
+
+const REGISTRATIONS: JournalKind = JournalKind {
+    name: "registrations",
+    durable: true,
+};
+const CHECKS: JournalKind = JournalKind {
+    name: "checks",
+    durable: false,
+};
+
+/// An I/O error on a journal file.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {what} {}: {source}", .path.display())]
+pub struct FileError {
+    /// `read`, `write` or `open`.
+    pub what: &'static str,
+    /// The file.
+    pub path: PathBuf,
+    /// The underlying error.
+    #[source]
+    pub source: io::Error,
+}
+
+impl FileError {
+    fn new(what: &'static str, path: &Path, source: io::Error) -> Self {
+        Self {
+            what,
+            path: path.to_owned(),
+            source,
+        }
+    }
+}
+
+/// The journals could not be opened; their contents were not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// Another agent has locked the directory.
+    #[error("{} is in use by another agent", .path.display())]
+    InUse {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// A later version of herald wrote the file.
+    #[error(
+        "{} has version {version}, this herald knows {known}: start the herald that wrote it, or move the file away",
+        .path.display()
+    )]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its version.
+        version: u32,
+        /// The latest version that this build knows.
+        known: u32,
+    },
+}
+
+/// The state that replaying the journals produces.
+#[derive(Debug, Default)]
+pub(super) struct JournalContent {
+    pub(super) services: BTreeMap<ServiceId, Arc<Service>>,
+    pub(super) checks: BTreeMap<CheckId, Arc<CheckDefinition>>,
+    pub(super) states: BTreeMap<CheckId, SavedHealth>,
+}
+
+impl JournalContent {
+    /// Applies a record. Later records override earlier ones.
+    pub(super) fn apply(&mut self, record: Record) {
+        match record {
+            Record::Service(service) => {
+                self.services.insert(service.id.clone(), service);
+            }
+            Record::Check(id, check) => {
+                self.checks.insert(id, check);
+            }
+            Record::RemoveService(id) => drop(self.services.remove(&id)),
+            Record::RemoveCheck(id) => drop(self.checks.remove(&id)),
+            Record::State(id, health) => {
+                self.states.insert(id, health);
+            }
+            Record::RemoveState(id) => drop(self.states.remove(&id)),
+        }
+    }
+}
+
+/// Reads the registrations in `data_dir` without locking or changing the files, so it is safe while
+/// an agent uses them. Returns nothing if they cannot be read.
+pub(super) fn peek(data_dir: &Path) -> JournalContent {
+    let path = data_dir.join("local").join(REGISTRATIONS.name);
+    let mut content = JournalContent::default();
+    for record in file::peek(&path, REGISTRATIONS).into_iter().flatten() {
+        content.apply(record);
+    }
+    content
+}
+
+/// The IDs that the journals contain, used to skip removals of entries that were never written.
+#[derive(Debug, Default)]
+struct StoredIds {
+    services: BTreeSet<ServiceId>,
+    checks: BTreeSet<CheckId>,
+    states: BTreeSet<CheckId>,
+}
+
+impl StoredIds {
+    /// Returns whether `record` would change the journals. This assumes that each ID occurs only
+    /// once in a write, so a removal never refers to an entry of the same write.
+    fn is_changed_by(&self, record: &Record) -> bool {
+        match record {
+            Record::Service(_) | Record::Check(..) | Record::State(..) => true,
+            Record::RemoveService(id) => self.services.contains(id),
+            Record::RemoveCheck(id) => self.checks.contains(id),
+            Record::RemoveState(id) => self.states.contains(id),
+        }
+    }
+
+    fn apply(&mut self, record: &Record) {
+        match record {
+            Record::Service(service) => drop(self.services.insert(service.id.clone())),
+            Record::Check(id, _) => drop(self.checks.insert(id.clone())),
+            Record::State(id, _) => drop(self.states.insert(id.clone())),
+            Record::RemoveService(id) => drop(self.services.remove(id)),
+            Record::RemoveCheck(id) => drop(self.checks.remove(id)),
+            Record::RemoveState(id) => drop(self.states.remove(id)),
+        }
+    }
+}
+
+/// The open journal files. Every call may block on the disk.
+#[derive(Debug)]
+pub(super) struct JournalFiles {
+    registrations: Journal,
+    checks: Journal,
+    stored_ids: StoredIds,
+    /// The directory lock, held until this is dropped.
+    _lock: File,
+}
+
+impl JournalFiles {
+    /// Opens or creates the files in `data_dir` and reads them.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub(super) fn open(data_dir: &Path) -> Result<(Self, JournalContent), OpenError> {
+        let directory = data_dir.join("local");
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)
+            .map_err(|source| FileError::new("write", &directory, source))?;
+        let lock = lock(&directory)?;
+        let (registrations, lines) = Journal::open(&directory, REGISTRATIONS)?;
+        let (checks, states) = Journal::open(&directory, CHECKS)?;
+        let (mut content, mut stored_ids) = (JournalContent::default(), StoredIds::default());
+        for record in lines.into_iter().chain(states).flatten() {
+            stored_ids.apply(&record);
+            content.apply(record);
+        }
+        let files = Self {
+            registrations,
+            checks,
+            stored_ids,
+            _lock: lock,
+        };
+        Ok((files, content))
+    }
+
+    /// Appends registrations, each atomically, and syncs them to disk. The callback returns all
+    /// current registrations, in case the file must be compacted.
+    ///
+    /// # Errors
+    /// Fails if they cannot be written. None of them is then persisted.
+    pub(super) fn append_registrations(
+        &mut self,
+        registrations: Vec<Vec<Record>>,
+        snapshot: impl FnOnce() -> Vec<Record>,
+    ) -> Result<(), FileError> {
+        Self::append_to(
+            &mut self.registrations,
+            &mut self.stored_ids,
+            registrations,
+            snapshot,
+        )
+    }
+
+    /// Appends check results without syncing, so a power failure may lose them.
+    ///
+    /// # Errors
+    /// Fails if they cannot be written.
+    pub(super) fn append_states(
+        &mut self,
+        states: Vec<Record>,
+        snapshot: impl FnOnce() -> Vec<Record>,
+    ) -> Result<(), FileError> {
+        // Write one record per line, so that a damaged line loses as little as possible.
+        let lines = states.into_iter().map(|state| vec![state]).collect();
+        Self::append_to(&mut self.checks, &mut self.stored_ids, lines, snapshot)
+    }
+
+    fn append_to(
+        journal: &mut Journal,
+        stored_ids: &mut StoredIds,
+        mut lines: Vec<Vec<Record>>,
+        snapshot: impl FnOnce() -> Vec<Record>,
+    ) -> Result<(), FileError> {
+        if journal.needs_rewrite() {
+            let rewritten = journal.rewrite(snapshot());
+            if let Err(error) = rewritten {
+                tracing::warn!("cannot compact the journal, will retry: {error}");
+            }
+        }
+        for line in &mut lines {
+            line.retain(|record| stored_ids.is_changed_by(record));
+        }
+        lines.retain(|line| !line.is_empty());
+        if lines.is_empty() {
+            return Ok(());
+        }
+        journal.append(&lines)?;
+        for record in lines.iter().flatten() {
+            stored_ids.apply(record);
+        }
+        Ok(())
+    }
+}
+
+/// The persisted registrations of an agent that has not started yet, locked against other agents.
+#[derive(Debug)]
+pub struct Storage(pub(super) Option<(JournalFiles, JournalContent)>);
+
+impl Storage {
+    /// Opens or creates the files in `data_dir`. Without a data directory, nothing is persisted.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open(data_dir: Option<&Path>) -> Result<Self, OpenError> {
+        data_dir.map(JournalFiles::open).transpose().map(Self)
+    }
+}
+
+fn lock(directory: &Path) -> Result<File, OpenError> {
+    let path = directory.join("lock");
+    let file = File::create(&path).map_err(|source| FileError::new("write", &path, source))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(OpenError::InUse {
+            path: directory.to_owned(),
+        }),
+        Err(TryLockError::Error(source)) => Err(FileError::new("open", &path, source).into()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,144 @@
+//! One line of a journal: a checksum followed by the records that change together.
+//!
+//! In `0a1b2c3d [{"service":{…}},{"check":{…}}]`, the eight hexadecimal digits are the CRC-32C of
+//! everything after the space. The JSON contains no line breaks, so reading can resume after a
+//! damaged line.
+
+use std::fmt::Display;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_base::document::{self, Dialect, Fields, Problem, Value};
+use herald_health::CheckResult;
+use herald_types::{CheckId, Service, ServiceId};
+
+use super::super::definition::CheckDefinition;
+use super::json::{self, ObjectWriter};
+
+/// A persisted entry, or its removal.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Record {
+    /// A service, without its checks.
+    Service(Arc<Service>),
+    /// A check. The ID is stored beside the definition.
+    Check(CheckId, Arc<CheckDefinition>),
+    /// A service was removed, together with its checks.
+    RemoveService(ServiceId),
+    /// A check was removed.
+    RemoveCheck(CheckId),
+    /// The last result of a check.
+    State(CheckId, SavedHealth),
+    /// The saved result of a check was removed.
+    RemoveState(CheckId),
+}
+
+/// The persisted result of a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SavedHealth {
+    pub(crate) report: CheckResult,
+    /// When a TTL check expires, as wall-clock time since the epoch.
+    pub(crate) until: Option<Duration>,
+}
+
+/// A line of the journal is damaged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LineError {
+    #[error("the header does not match the file")]
+    Header,
+    #[error("it is not a list of known records")]
+    Unknown,
+    #[error("its checksum does not match")]
+    Checksum,
+    #[error("it is not valid JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("it has an invalid value: {0}")]
+    Value(#[from] Problem),
+}
+
+/// Appends `records` to the buffer as one line.
+pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
+    let mut text = Vec::with_capacity(512);
+    text.push(b'[');
+    for record in records {
+        ObjectWriter::write(&mut text, |out| record.write(out));
+        text.push(b',');
+    }
+    text.pop_if(|last| *last == b',');
+    text.push(b']');
+    line.extend_from_slice(format!("{:08x} ", crc32c::crc32c(&text)).as_bytes());
+    line.extend_from_slice(&text);
+    line.push(b'\n');
+}
+
+/// Parses a line, given without its newline.
+pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
+    let (sum, rest) = line.split_at_checked(8).ok_or(LineError::Checksum)?;
+    let text = rest.strip_prefix(b" ").ok_or(LineError::Checksum)?;
+    let sum = str::from_utf8(sum).ok();
+    let sum = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
+    if sum != Some(crc32c::crc32c(text)) {
+        return Err(LineError::Checksum);
+    }
+    let Value::List(items) = document::json::parse(text, usize::MAX)?.value else {
+        return Err(LineError::Unknown);
+    };
+    let records = items.into_iter().map(|item| {
+        let read = document::read(item, Dialect::Journal, Record::read);
+        let (record, _) = read.map_err(|mut problems| problems.remove(0))?;
+        record.ok_or(LineError::Unknown)
+    });
+    records.collect()
+}
+
+impl Record {
+    fn write(&self, out: &mut ObjectWriter<'_>) {
+        match self {
+            Self::Service(it) => {
+                ObjectWriter::write(out.key("service"), |out| json::write_service(it, out));
+            }
+            Self::Check(id, it) => {
+                ObjectWriter::write(out.key("check"), |out| json::write_check(id, it, out));
+            }
+            Self::State(id, health) => ObjectWriter::write(out.key("state"), |out| {
+                out.required("id", id.as_str());
+                out.required("status", health.report.status.as_str());
+                out.required("output", &health.report.output);
+                out.optional("until", &health.until);
+            }),
+            Self::RemoveService(id) => out.required("no_service", id.as_str()),
+            Self::RemoveCheck(id) => out.required("no_check", id.as_str()),
+            Self::RemoveState(id) => out.required("no_state", id.as_str()),
+        }
+    }
+
+    fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        if let Some(mut field) = fields.take("service") {
+            let service = field.object(json::read_service)?;
+            return Some(Self::Service(field.ok_or_reject(service)?.into()));
+        }
+        if let Some(mut field) = fields.take("check") {
+            let check = field.object(json::read_check)?;
+            let (id, check) = field.ok_or_reject(check)?;
+            return Some(Self::Check(id, check.into()));
+        }
+        let state = fields.object("state", |fields| {
+            let (id, status) = (parsed(fields, "id")?, parsed(fields, "status")?);
+            let output = fields.get::<String>("output").into();
+            let (report, until) = (CheckResult { status, output }, fields.get("until"));
+            Some(Self::State(id, SavedHealth { report, until }))
+        });
+        state
+            .flatten()
+            .or_else(|| parsed(fields, "no_service").map(Self::RemoveService))
+            .or_else(|| parsed(fields, "no_check").map(Self::RemoveCheck))
+            .or_else(|| parsed(fields, "no_state").map(Self::RemoveState))
+    }
+}
+
+fn parsed<T: FromStr<Err: Display>>(fields: &mut Fields<'_>, name: &'static str) -> Option<T> {
+    fields.take(name)?.parse("a string", str::parse)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,285 @@
+//! Syncs registrations to the journal before applying them. Other changes, such as check results,
+//! are written within a second.
+//!
+//! One task owns the files. Changes that queue up during a write share the next one. Each is
+//! planned first, so that an invalid change is rejected without a write. All plans are then written
+//! and synced together, and the changes are applied in arrival order. If the write fails, none is
+//! applied.
+//!
+//! TTL reports take effect immediately, whatever the disk does. Those that arrive during a write
+//! share the next one, and their responses wait for it.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use herald_base::clock;
+use herald_base::metrics::metrics;
+
+use super::Shared;
+use super::core::Core;
+use super::error::{ChangeError, PersistError};
+use super::journal::{FileError, JournalFiles, Record};
+
+/// Maximum number of changes queued for the disk.
+pub(super) const MAX_QUEUED_CHANGES: usize = 4_096;
+/// Maximum total size of the queued changes, as [`estimate_bytes`] estimates it. Each is held in memory
+/// twice.
+pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
+/// Maximum number of changes per write.
+const MAX_BATCH_LEN: usize = 512;
+/// Maximum delay before check results are written.
+const FLUSH_DELAY: Duration = Duration::from_secs(1);
+
+/// Estimates the memory of a definition from the length of its `Debug` output, which includes all
+/// of its strings.
+pub(super) fn estimate_bytes(definition: &impl std::fmt::Debug) -> usize {
+    format!("{definition:?}").len()
+}
+
+/// A queued change.
+pub(super) trait Change: Send {
+    /// Returns the records to persist first; none if the change is rejected.
+    fn plan(&mut self, core: &Core) -> Vec<Record>;
+    /// Applies the change, unless it was rejected or the write failed, and sends the result to the
+    /// caller.
+    fn finish(self: Box<Self>, kept: Result<(), PersistError>, shared: &Shared);
+}
+
+/// The result of a change, with the generation that the catalog sync must reach.
+type ChangeOutcome<T, E> = Result<(T, Option<u64>), ChangeError<E>>;
+
+struct ChangeRequest<P, A, T, E> {
+    plan: Option<P>,
+    apply: A,
+    rejection: Option<E>,
+    reply: oneshot::Sender<ChangeOutcome<T, E>>,
+}
+
+/// Creates a change and the receiver of its result. `plan` must reject whatever `apply` would.
+pub(super) fn new_change<P, A, T, E>(
+    plan: P,
+    apply: A,
+) -> (Box<dyn Change>, oneshot::Receiver<ChangeOutcome<T, E>>)
+where
+    P: FnOnce(&Core) -> Result<Vec<Record>, E> + Send + 'static,
+    A: FnOnce(&mut Core, Instant) -> Result<T, E> + Send + 'static,
+    T: Send + 'static,
+    E: Send + 'static,
+{
+    let (reply, receiver) = oneshot::channel();
+    let request = ChangeRequest {
+        plan: Some(plan),
+        apply,
+        rejection: None,
+        reply,
+    };
+    (Box::new(request), receiver)
+}
+
+impl<P, A, T, E> Change for ChangeRequest<P, A, T, E>
+where
+    P: FnOnce(&Core) -> Result<Vec<Record>, E> + Send,
+    A: FnOnce(&mut Core, Instant) -> Result<T, E> + Send,
+    T: Send,
+    E: Send,
+{
+    fn plan(&mut self, core: &Core) -> Vec<Record> {
+        match self.plan.take().map(|plan| plan(core)) {
+            Some(Ok(records)) => records,
+            Some(Err(rejection)) => {
+                self.rejection = Some(rejection);
+                Vec::new()
+            }
+            None => Vec::new(),
+        }
+    }
+
+    fn finish(self: Box<Self>, kept: Result<(), PersistError>, shared: &Shared) {
+        let result = match (self.rejection, kept) {
+            (Some(rejection), _) => Err(ChangeError::Rejected(rejection)),
+            (None, Err(error)) => Err(ChangeError::Persist(error)),
+            (None, Ok(())) => {
+                let (result, generation) = shared.change(self.apply);
+                result
+                    .map(|result| (result, generation))
+                    .map_err(ChangeError::Rejected)
+            }
+        };
+        // The caller may have been cancelled; the change remains in effect.
+        drop(self.reply.send(result));
+    }
+}
+
+metrics! {
+    /// Metrics of journal writes.
+    pub(super) struct JournalMetrics {
+        writes: Counter = "local_kept_writes", "Writes of registrations to the disk";
+        failures: Counter = "local_kept_failures", "Writes to the disk that failed";
+    }
+}
+
+/// The task that writes the journal.
+#[derive(Debug)]
+pub(super) struct JournalWriter {
+    shared: Arc<Shared>,
+    files: Arc<Mutex<JournalFiles>>,
+    metrics: JournalMetrics,
+    /// Whether a failure of deferred writes has been logged and has not yet recovered.
+    failing: bool,
+}
+
+impl JournalWriter {
+    pub(super) fn new(shared: Arc<Shared>, kept: JournalFiles, metrics: JournalMetrics) -> Self {
+        Self {
+            shared,
+            files: Arc::new(Mutex::new(kept)),
+            metrics,
+            failing: false,
+        }
+    }
+
+    /// Runs until the agent stops, then flushes the deferred changes.
+    pub(super) async fn run(
+        mut self,
+        mut queue: mpsc::Receiver<Box<dyn Change>>,
+        stopping: CancellationToken,
+    ) {
+        let mut write_at = None;
+        loop {
+            tokio::select! {
+                Some(first) = queue.recv() => {
+                    let mut batch = vec![first];
+                    while batch.len() < MAX_BATCH_LEN
+                        && let Ok(next) = queue.try_recv()
+                    {
+                        batch.push(next);
+                    }
+                    self.commit_batch(batch).await;
+                }
+                () = self.shared.report_wake.notified() => {
+                    let states_written = self.write_states().await;
+                    if self.track_failure(states_written) {
+                        write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
+                    }
+                }
+                () = self.shared.journal_wake.notified() => {
+                    write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
+                }
+                () = super::sleep_until(write_at) => {
+                    write_at = self.flush_deferred().await.then(|| clock::now() + FLUSH_DELAY);
+                }
+                () = stopping.cancelled() => break,
+            }
+        }
+        self.flush_deferred().await;
+    }
+
+    async fn commit_batch(&mut self, mut changes: Vec<Box<dyn Change>>) {
+        let plans: Vec<Vec<Record>> = {
+            let core = self.shared.core();
+            changes
+                .iter_mut()
+                .map(|change| change.plan(&core))
+                .collect()
+        };
+        let records: Vec<Record> = plans.iter().flatten().cloned().collect();
+        let kept = if records.is_empty() {
+            Ok(())
+        } else {
+            self.metrics.writes.inc();
+            self.append_registrations(plans).await
+        };
+        let kept = kept.map_err(|reason| {
+            self.metrics.failures.inc();
+            tracing::error!("rejecting registrations, cannot write the journal: {reason}");
+            PersistError::Disk { reason }
+        });
+        for change in changes {
+            change.finish(kept.clone(), &self.shared);
+        }
+        if kept.is_ok() {
+            self.shared.core().reconcile_written(&records);
+        }
+    }
+
+    /// Writes the deferred changes. Returns whether the write must be retried.
+    async fn flush_deferred(&mut self) -> bool {
+        let registrations = self.shared.core().take_registrations();
+        let mut kept = Ok(());
+        if !registrations.is_empty() {
+            kept = self.append_registrations(vec![registrations.clone()]).await;
+            if kept.is_err() {
+                self.shared.core().mark_unsaved(&registrations);
+            }
+        }
+        let states_written = self.write_states().await;
+        self.track_failure(kept.and(states_written))
+    }
+
+    /// Writes the check states and notifies the TTL reports that wait for them.
+    async fn write_states(&self) -> Result<(), String> {
+        let (now, wall_time) = (clock::now(), clock::since_epoch());
+        let (states, count) = self.shared.core().take_states(now, wall_time);
+        if !states.is_empty()
+            && let Err(reason) = self.append_states(states.clone()).await
+        {
+            self.shared.core().mark_unsaved(&states);
+            return Err(reason);
+        }
+        self.shared.persisted_states.send_replace(count);
+        Ok(())
+    }
+
+    /// Returns whether a deferred write failed. Logs only the first failure and the recovery.
+    fn track_failure(&mut self, written: Result<(), String>) -> bool {
+        let failed = written.is_err();
+        if let Err(reason) = written {
+            self.metrics.failures.inc();
+            if !self.failing {
+                tracing::error!("cannot persist check states, will retry: {reason}");
+            }
+        } else if self.failing {
+            tracing::info!("check states are persisted again");
+        }
+        self.failing = failed;
+        failed
+    }
+
+    async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
+        let shared = Arc::clone(&self.shared);
+        let all = move || shared.core().all_registrations();
+        self.write(move |kept| kept.append_registrations(registrations, all))
+            .await
+    }
+
+    async fn append_states(&self, states: Vec<Record>) -> Result<(), String> {
+        let shared = Arc::clone(&self.shared);
+        let all = move || {
+            let (now, wall_time) = (clock::now(), clock::since_epoch());
+            shared.core().all_states(now, wall_time)
+        };
+        self.write(move |kept| kept.append_states(states, all))
+            .await
+    }
+
+    /// Runs a write on a blocking thread.
+    async fn write(
+        &self,
+        write: impl FnOnce(&mut JournalFiles) -> Result<(), FileError> + Send + 'static,
+    ) -> Result<(), String> {
+        let kept = Arc::clone(&self.files);
+        let written = tokio::task::spawn_blocking(move || {
+            let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+            write(&mut kept)
+        });
+        match written.await {
+            Ok(written) => written.map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

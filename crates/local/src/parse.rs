@@ -1,0 +1,358 @@
+//! Parses service and check definitions from configuration files, `/v1/agent` request bodies and
+//! the journal.
+//!
+//! A raw definition holds the fields as they were written, and validation turns it into a
+//! definition. A `token` is accepted but ignored, since herald has no ACLs.
+
+use std::time::Duration;
+
+use herald_api::wire::{NodeService, parse_non_empty};
+use herald_base::document::headers;
+use herald_base::document::{
+    Dialect, Field, Fields, FromField as _, MAX_LIST_LENGTH, quote_truncated,
+};
+use herald_health::{CheckKind, CheckKindError, CheckSettings};
+use herald_types::{MetaError, NameError, Service, Weights, WeightsError};
+
+use super::definition::{CheckDefinition, ServiceDefinition};
+
+/// Upper limit for the number of consecutive results that a check needs to change status.
+const MAX_THRESHOLD: i64 = 1_000_000;
+
+/// An unvalidated service, with its checks in the order in which they are numbered.
+#[derive(Debug)]
+pub struct RawService {
+    service: NodeService<'static>,
+    checks: Vec<RawCheck>,
+}
+
+/// The unvalidated fields of a [`CheckDefinition`]. Empty strings and zeros stand for missing
+/// fields.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RawCheck {
+    id: String,
+    name: String,
+    notes: String,
+    status: String,
+    service_id: String,
+    pub(super) settings: CheckSettings,
+    deregister_after: Duration,
+    success_before_passing: u32,
+    failures_before_warning: u32,
+    failures_before_critical: u32,
+    max_output_bytes: usize,
+    /// Whether this is a maintenance check. Only the journal sets this.
+    pub(super) is_maintenance: bool,
+}
+
+/// A definition is invalid; nothing was changed. The messages match Consul's, since clients display
+/// them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DefinitionError {
+    /// The service has no name.
+    #[error("Missing service name")]
+    ServiceName,
+    /// The check has no name.
+    #[error("Missing check name")]
+    CheckName,
+    /// A standalone check has an invalid status.
+    #[error("Bad check status")]
+    Status,
+    /// A service's check has an invalid status.
+    #[error("Status for checks must 'passing', 'warning', 'critical'")]
+    ServiceCheckStatus,
+    /// A list of the service is too long.
+    #[error("{count} {what}, at most {MAX_LIST_LENGTH} are allowed")]
+    Length {
+        /// `tags` or `checks`.
+        what: &'static str,
+        /// Its length.
+        count: usize,
+    },
+    /// The settings do not describe a valid check.
+    #[error("Invalid check: {0}")]
+    Mechanism(#[from] CheckKindError),
+    /// The URL of an HTTP check is unusable, so the check would always be critical. Only
+    /// [`CheckDefinition::validate_url`] returns this.
+    #[error("Invalid check: HTTP must begin with http:// or https://, as in {example:?}")]
+    Url {
+        /// What was probably meant, without a password.
+        example: String,
+    },
+    /// The metadata is not acceptable.
+    #[error("Invalid Service Meta: {0}")]
+    Meta(#[from] MetaError),
+    /// The weights are out of their range.
+    #[error(transparent)]
+    Weights(#[from] WeightsError),
+    /// A name or ID is too long, or could never appear in an answer.
+    #[error(transparent)]
+    Name(#[from] NameError),
+}
+
+impl RawService {
+    /// Reads a service from a configuration file or a request body.
+    pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        let mut service = NodeService::from_fields(fields, "Name");
+        service.tags.take_if(|tags| tags.is_empty());
+        let mut checks =
+            fields.get_with("Checks", |it| it.one_or_many(RawCheck::from_service_field));
+        ignored_field(fields, "Token");
+        if fields.dialect() == Dialect::File {
+            checks.extend(
+                fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field)),
+            );
+            fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
+            // Passthrough fields from files are validated but not stored.
+            fields.get_with("Locality", |it| it.map(String::from_field));
+            fields.get::<String>("SocketPath");
+            service.meta.take_if(|meta| meta.0.is_empty());
+        } else {
+            checks.extend(fields.get_with("Check", |it| Some(RawCheck::from_service_field(it))));
+            fields.get_with("Namespace", require_default);
+            fields.get_with("Partition", require_default);
+            service = service.with_passthrough(fields);
+        }
+        Self { service, checks }
+    }
+
+    /// Validates the service and its checks.
+    pub fn validate(self) -> Result<ServiceDefinition, DefinitionError> {
+        if self.service.service.is_empty() {
+            return Err(DefinitionError::ServiceName);
+        }
+        let tags = self.service.tags.as_ref().map_or(0, Vec::len);
+        for (what, count) in [("tags", tags), ("checks", self.checks.len())] {
+            if count > MAX_LIST_LENGTH {
+                return Err(DefinitionError::Length { what, count });
+            }
+        }
+        let checks = self.checks.into_iter().map(RawCheck::into_definition);
+        Ok(ServiceDefinition {
+            checks: checks.collect::<Result<_, _>>()?,
+            service: validate_service(self.service)?,
+        })
+    }
+}
+
+/// Validates names, weights and metadata by the agent's rules, which are stricter than the
+/// catalog's.
+pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DefinitionError> {
+    if let Some(weights) = &row.weights {
+        Weights::validated(weights.passing, weights.warning)?;
+    }
+    let service = row.into_model()?;
+    service.meta.validate_for_service()?;
+    Ok(service)
+}
+
+/// Consumes a string field that has no effect. In a request body, any type of value is accepted.
+fn ignored_field(fields: &mut Fields<'_>, name: &'static str) -> String {
+    fields.get_with(name, |field| match field.dialect() {
+        Dialect::File => field.get(),
+        _ => None,
+    })
+}
+
+/// Rejects any namespace or partition other than the default.
+fn require_default(field: &mut Field<'_>) -> Option<()> {
+    let name: String = field.non_empty()?.get().filter(|name| name != "default")?;
+    let name = quote_truncated(&name);
+    field.reject(format!("{name} is not known, there is only \"default\""))
+}
+
+impl RawCheck {
+    /// Reads a standalone check. In a file, its name defaults to its ID.
+    pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        ignored_field(fields, "Token");
+        let mut draft = Self::read(fields, "ID");
+        draft.service_id = fields.get("ServiceID");
+        if fields.dialect() == Dialect::File && draft.name.is_empty() {
+            draft.name.clone_from(&draft.id);
+        }
+        draft
+    }
+
+    /// Reads a check nested in a service. An empty object is ignored.
+    fn from_service_field(field: &mut Field<'_>) -> Option<Self> {
+        let is_file = field.dialect() == Dialect::File;
+        let (owner, draft) = field.object(|fields| {
+            // A nested check belongs to the enclosing service, whatever its own `ServiceID` says.
+            let id = if is_file { "ID" } else { "CheckID" };
+            (ignored_field(fields, "ServiceID"), Self::read(fields, id))
+        })?;
+        if owner.is_empty() && draft == Self::default() {
+            return None;
+        }
+        if is_file {
+            // The service validates it again, but validating here reports the check's own line.
+            field.ok_or_reject(draft.clone().into_definition())?;
+        }
+        Some(draft)
+    }
+
+    fn read(fields: &mut Fields<'_>, id: &'static str) -> Self {
+        if fields.dialect() == Dialect::File {
+            fields.alias("CheckID", "ID");
+            fields.alias("ScriptArgs", "Args");
+            ignored_field(fields, "Token");
+            fields.reject_unsupported(&["proxy_grpc", "proxy_http"]);
+        } else {
+            fields.skip(&["ProxyHTTP", "ProxyGRPC"]);
+        }
+        let threshold = |field: &mut Field<'_>| field.integer(0..=MAX_THRESHOLD);
+        Self {
+            id: fields.get(id),
+            name: fields.get("Name"),
+            notes: fields.get("Notes"),
+            status: fields.get("Status"),
+            settings: read_settings(fields),
+            deregister_after: fields.get("DeregisterCriticalServiceAfter"),
+            success_before_passing: fields.get_with("SuccessBeforePassing", threshold),
+            failures_before_warning: fields.get_with("FailuresBeforeWarning", threshold),
+            failures_before_critical: fields.get_with("FailuresBeforeCritical", threshold),
+            max_output_bytes: fields
+                .get_with("OutputMaxSize", |it| it.integer(0..=i32::MAX.into())),
+            ..Self::default()
+        }
+    }
+
+    /// Validates a standalone check.
+    pub fn validate(self) -> Result<CheckDefinition, DefinitionError> {
+        if self.name.is_empty() {
+            return Err(DefinitionError::CheckName);
+        }
+        self.into_definition().map_err(|error| match error {
+            DefinitionError::ServiceCheckStatus => DefinitionError::Status,
+            other => other,
+        })
+    }
+
+    /// Validates a check without requiring a name.
+    pub(super) fn into_definition(self) -> Result<CheckDefinition, DefinitionError> {
+        let reap_after = Some(self.deregister_after).filter(|after| !after.is_zero());
+        Ok(CheckDefinition {
+            service_id: parse_non_empty(&self.service_id)?,
+            status: parse_non_empty(&self.status)
+                .map_err(|_| DefinitionError::ServiceCheckStatus)?,
+            mechanism: if self.is_maintenance {
+                CheckKind::Maintenance
+            } else {
+                CheckKind::from_settings(self.settings)?
+            },
+            id: parse_non_empty(&self.id)?,
+            name: self.name.into(),
+            notes: self.notes.into(),
+            deregister_critical_service_after: reap_after,
+            success_before_passing: self.success_before_passing,
+            failures_before_warning: self.failures_before_warning,
+            failures_before_critical: self.failures_before_critical,
+            max_output_bytes: Some(self.max_output_bytes).filter(|bytes| *bytes > 0),
+        })
+    }
+}
+
+fn read_settings(fields: &mut Fields<'_>) -> CheckSettings {
+    let (args, script_args): (Vec<_>, _) = (fields.get("Args"), fields.get("ScriptArgs"));
+    let (h2ping, h2ping_use_tls): (String, Option<_>) =
+        (fields.get("H2PING"), fields.get("H2PingUseTLS"));
+    CheckSettings {
+        args: if args.is_empty() { script_args } else { args },
+        // Only H2PING uses TLS by default.
+        h2ping_use_tls: h2ping_use_tls.unwrap_or(!h2ping.is_empty()),
+        h2ping,
+        header: fields.get_with("Header", headers),
+        http: fields.get("HTTP"),
+        method: fields.get("Method"),
+        body: fields.get("Body"),
+        disable_redirects: fields.get("DisableRedirects"),
+        tls_skip_verify: fields.get("TLSSkipVerify"),
+        tls_server_name: fields.get("TLSServerName"),
+        tcp: fields.get("TCP"),
+        tcp_use_tls: fields.get("TCPUseTLS"),
+        udp: fields.get("UDP"),
+        grpc: fields.get("GRPC"),
+        grpc_use_tls: fields.get("GRPCUseTLS"),
+        docker_container_id: fields.get("DockerContainerID"),
+        shell: fields.get("Shell"),
+        os_service: fields.get("OSService"),
+        alias_node: fields.get("AliasNode"),
+        alias_service: fields.get("AliasService"),
+        ttl: fields.get("TTL"),
+        interval: fields.get("Interval"),
+        timeout: fields.get("Timeout"),
+    }
+}
+
+impl CheckDefinition {
+    /// Checks that an HTTP check has a usable URL. This is a separate step because an API client
+    /// can fix its request, while a file that Consul accepts must not stop the agent from starting.
+    ///
+    /// # Errors
+    /// [`DefinitionError::Url`].
+    pub fn validate_url(&self) -> Result<(), DefinitionError> {
+        match &self.mechanism {
+            CheckKind::Http(_, http) => validate_url(&http.url),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Rejects anything that is neither an HTTP URL nor a path on the service itself.
+fn validate_url(url: &str) -> Result<(), DefinitionError> {
+    let url = url.trim_start();
+    let scheme = url.split_once(':').map(|(scheme, _)| scheme);
+    let is_http = |scheme: &str| {
+        ["http", "https"]
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(scheme))
+    };
+    if url.starts_with('/') || scheme.is_some_and(is_http) {
+        return Ok(());
+    }
+    let (_, rest) = url.split_once("://").unwrap_or(("", url));
+    let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    // Strip credentials, so that the error message does not leak a password.
+    let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
+    let example = format!("http://{host}{path}");
+    Err(DefinitionError::Url { example })
+}
+
+#[cfg(any(test, feature = "test-support"))]
+pub(crate) mod fixture {
+    /// Every field that a check may have in files and request bodies, with a sample value.
+    pub const CHECK_FIELDS: &[(&str, &str)] = &[
+        ("alias_node", r#""""#),
+        ("alias_service", r#""""#),
+        ("args", "[]"),
+        ("body", r#""x""#),
+        ("deregister_critical_service_after", r#""2m""#),
+        ("disable_redirects", "true"),
+        ("docker_container_id", r#""""#),
+        ("failures_before_critical", "3"),
+        ("failures_before_warning", "2"),
+        ("grpc", r#""""#),
+        ("grpc_use_tls", "true"),
+        ("h2ping", r#""""#),
+        ("h2ping_use_tls", "true"),
+        ("header", r#"{"X-A":["b"]}"#),
+        ("http", r#""http://127.0.0.1/""#),
+        ("interval", r#""5s""#),
+        ("method", r#""PUT""#),
+        ("name", r#""n""#),
+        ("notes", r#""x""#),
+        ("os_service", r#""""#),
+        ("output_max_size", "100"),
+        ("script_args", "[]"),
+        ("service_id", r#""web""#),
+        ("shell", r#""""#),
+        ("status", r#""passing""#),
+        ("success_before_passing", "2"),
+        ("tcp", r#""""#),
+        ("tcp_use_tls", "true"),
+        ("timeout", r#""1s""#),
+        ("tls_server_name", r#""x""#),
+        ("tls_skip_verify", "true"),
+        ("udp", r#""""#),
+    ];
+}

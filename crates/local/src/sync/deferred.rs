@@ -1,0 +1,95 @@
+//! Entries that a full catalog rejected. They are retried with backoff while other entries keep
+//! syncing.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_api::MethodError;
+use herald_base::clock;
+use herald_store::catalog::Operation;
+
+use super::schedule;
+use crate::SyncConfig;
+use crate::pending::DirtyEntries;
+
+/// The entries that were rejected for lack of capacity.
+#[derive(Debug)]
+pub(super) struct DeferredEntries {
+    entries: DirtyEntries,
+    /// The error of the first rejection.
+    first_error: Option<MethodError>,
+    is_logged: bool,
+    retry_at: Option<Instant>,
+    /// The delay before the next retry.
+    backoff: Duration,
+}
+
+/// A change in the catalog's capacity that should be logged.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum CapacityEvent {
+    /// The catalog has no capacity for this many entries of this node. The error is that of the
+    /// first.
+    Full(usize, MethodError),
+    /// The catalog has accepted all deferred entries.
+    Recovered,
+}
+
+impl DeferredEntries {
+    /// Creates an empty set.
+    pub(super) fn new(config: &SyncConfig) -> Self {
+        Self {
+            entries: DirtyEntries::new(usize::MAX),
+            first_error: None,
+            is_logged: false,
+            retry_at: None,
+            backoff: config.min_backoff,
+        }
+    }
+
+    /// Defers the entries of `operation`, which was rejected with the error `full`.
+    pub(super) fn defer(&mut self, operation: &Operation, full: MethodError) {
+        let Operation::Register(registration) = operation else {
+            return;
+        };
+        self.first_error.get_or_insert(full);
+        let service = registration.service.as_ref();
+        self.entries.node |= service.is_none() && registration.checks.is_empty();
+        self.entries
+            .services
+            .extend(service.map(|service| service.id.clone()));
+        let checks = registration.checks.iter();
+        self.entries
+            .checks
+            .extend(checks.map(|check| check.id.clone()));
+    }
+
+    /// Returns when to retry the entries.
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Takes the entries for a retry.
+    pub(super) fn take(&mut self) -> DirtyEntries {
+        self.retry_at = None;
+        self.entries.take()
+    }
+
+    /// Schedules the next retry at the end of a round. Returns an event if there is something to
+    /// log.
+    pub(super) fn finish_round(&mut self, config: &SyncConfig) -> Option<CapacityEvent> {
+        let count = self.entries.len() + usize::from(self.entries.node);
+        if count == 0 {
+            let was_logged = self.is_logged;
+            *self = Self::new(config);
+            return was_logged.then_some(CapacityEvent::Recovered);
+        }
+        if self.retry_at.is_none() {
+            self.retry_at = Some(clock::now() + schedule::with_jitter(self.backoff));
+            self.backoff = (self.backoff * 2).min(config.max_backoff);
+        }
+        let first = self.first_error.clone().filter(|_| !self.is_logged)?;
+        self.is_logged = true;
+        Some(CapacityEvent::Full(count, first))
+    }
+}

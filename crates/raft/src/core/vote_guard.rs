@@ -1,0 +1,217 @@
+//! Stops a server from voting while it may have lost entries that it once acknowledged.
+//!
+//! A server that starts without a log is either new, or had a corrupt log removed. In the second
+//! case a majority may have relied on entries that are now gone, and the server's vote could elect
+//! a leader that is missing them too. So it neither votes nor stands for election until it has
+//! everything that was committed when it first heard from a leader. A marker file in the log
+//! directory preserves this across restarts.
+//!
+//! A server that has been partitioned since its cluster's first entry looks the same as one that is
+//! bootstrapping. It does get a vote, provided that no leader has been heard since the log was
+//! removed.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use crate::lock;
+use crate::types::{LogId, Vote, VoteRequest};
+
+/// The name of the file that exists while entries may be missing.
+const MARKER_FILE: &str = "lacking";
+
+/// Tracks whether this server may be missing committed entries.
+#[derive(Debug)]
+pub(crate) struct VoteGuard {
+    state: Mutex<State>,
+    /// The path of the marker file; `None` for an in-memory log.
+    marker: Option<PathBuf>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum State {
+    /// Nothing is missing.
+    Complete,
+    /// Entries may be missing. Holds the commit index from the first contact with a leader, if any.
+    Incomplete(Option<LogId>),
+}
+
+impl VoteGuard {
+    /// Opens the guard. With `fresh`, meaning that the server has no log, first writes and syncs
+    /// the marker file.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub(crate) fn open(directory: Option<&Path>, fresh: bool) -> io::Result<Self> {
+        let marker = directory.map(|directory| directory.join(MARKER_FILE));
+        let incomplete = match &marker {
+            None => fresh,
+            Some(marker) if fresh => {
+                File::create(marker)?.sync_all()?;
+                sync_parent(marker)?;
+                true
+            }
+            Some(marker) => marker.try_exists()?,
+        };
+        let state = if incomplete {
+            State::Incomplete(None)
+        } else {
+            State::Complete
+        };
+        Ok(Self {
+            state: Mutex::new(state),
+            marker,
+        })
+    }
+
+    /// Returns whether no entries are missing.
+    pub(crate) fn is_complete(&self) -> bool {
+        *lock(&self.state) == State::Complete
+    }
+
+    /// Returns whether this server may vote for the candidate. Until it has heard from a leader, an
+    /// incomplete server may vote only in a bootstrap election, when there is nothing yet to have
+    /// lost.
+    pub(crate) fn may_vote(&self, request: &VoteRequest) -> bool {
+        match *lock(&self.state) {
+            State::Complete => true,
+            State::Incomplete(None) => request.last_log_id.is_none_or(|last| last.index == 0),
+            State::Incomplete(Some(_)) => false,
+        }
+    }
+
+    /// Durably marks the log as complete, for a server that has been in its cluster since
+    /// bootstrap.
+    pub(crate) fn mark_complete(&self) {
+        let mut state = lock(&self.state);
+        if *state != State::Complete {
+            *state = State::Complete;
+            self.remove_marker();
+        }
+    }
+
+    /// Compares the leader's commit index with the local one. Returns `true` if the log has just
+    /// become complete.
+    pub(crate) fn observe_commit(
+        &self,
+        vote: &Vote,
+        committed: Option<LogId>,
+        local_committed: Option<LogId>,
+    ) -> bool {
+        let mut state = lock(&self.state);
+        let State::Incomplete(target) = &mut *state else {
+            return false;
+        };
+        // A new leader's commit index is reliable only once it has committed an entry of its own.
+        let reliable = committed.filter(|committed| committed.leader_id == vote.leader_id);
+        // Keep the first target. This server cannot have lost anything committed after it.
+        *target = target.or(reliable);
+        let complete = target.is_some() && local_committed >= *target;
+        if complete {
+            *state = State::Complete;
+            self.remove_marker();
+        }
+        complete
+    }
+
+    /// Removes the marker. On failure, the server merely abstains for longer than necessary after a
+    /// restart.
+    fn remove_marker(&self) {
+        let Some(marker) = &self.marker else { return };
+        if let Err(error) = fs::remove_file(marker).and_then(|()| sync_parent(marker)) {
+            tracing::warn!("cannot remove {}: {error}", marker.display());
+        }
+    }
+}
+
+/// Removes the marker of a stopped server, so that it treats the log in `directory` as complete.
+///
+/// # Errors
+/// The disk fails.
+pub(crate) fn clear_marker(directory: &Path) -> io::Result<()> {
+    let marker = directory.join(MARKER_FILE);
+    if marker.try_exists()? {
+        fs::remove_file(&marker)?;
+    }
+    sync_parent(&marker)
+}
+
+/// Syncs the directory that contains `file`.
+fn sync_parent(file: &Path) -> io::Result<()> {
+    match file.parent() {
+        Some(directory) => File::open(directory)?.sync_all(),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::testing::log_id;
+
+    use super::*;
+    use crate::tests::TempDir;
+    use crate::types::ServerId;
+    use crate::types::Types;
+
+    const LEADER: ServerId = ServerId(1);
+
+    fn at(term: u64, index: u64) -> LogId {
+        log_id::<Types>(term, LEADER, index)
+    }
+
+    fn votes_for(guard: &VoteGuard, last: LogId) -> bool {
+        let vote = Vote::new(3, LEADER);
+        guard.may_vote(&VoteRequest::new(vote, Some(last)))
+    }
+
+    /// Reports the commit index of the leader of term 2, along with the local one.
+    fn observe(guard: &VoteGuard, committed: LogId, local_committed: LogId) -> bool {
+        let vote = Vote::new_committed(2, LEADER);
+        guard.observe_commit(&vote, Some(committed), Some(local_committed))
+    }
+
+    /// Simulates a restart, now with a log.
+    fn reopen(directory: &TempDir) -> VoteGuard {
+        VoteGuard::open(Some(&directory.0), false).unwrap()
+    }
+
+    #[test]
+    fn new_server_votes_only_for_bootstrap_until_caught_up() {
+        let directory = TempDir::new();
+        let guard = VoteGuard::open(Some(&directory.0), true).unwrap();
+        assert!(votes_for(&guard, at(0, 0)));
+        assert!(!votes_for(&guard, at(2, 5)));
+        // A new leader does not know the commit index yet.
+        assert!(!observe(&guard, at(1, 5), at(1, 5)));
+        assert!(!observe(&guard, at(2, 7), at(1, 5)));
+        assert!(!votes_for(&guard, at(0, 0)), "there is a cluster");
+        // More has been committed since, but this server cannot have lost that.
+        assert!(observe(&guard, at(2, 9), at(2, 7)));
+        assert!(guard.is_complete() && votes_for(&guard, at(2, 5)));
+        assert!(reopen(&directory).is_complete());
+    }
+
+    #[test]
+    fn incomplete_state_survives_a_restart() {
+        let directory = TempDir::new();
+        let guard = VoteGuard::open(Some(&directory.0), true).unwrap();
+        assert!(!observe(&guard, at(2, 7), at(2, 5)));
+        for _ in 0..2 {
+            let guard = reopen(&directory);
+            assert!(!guard.is_complete());
+            assert!(!votes_for(&guard, at(2, 5)));
+        }
+        let guard = reopen(&directory);
+        assert!(observe(&guard, at(2, 7), at(2, 7)));
+        assert!(reopen(&directory).is_complete());
+    }
+
+    #[test]
+    fn bootstrapping_server_is_complete() {
+        let directory = TempDir::new();
+        let guard = VoteGuard::open(Some(&directory.0), true).unwrap();
+        guard.mark_complete();
+        assert!(guard.is_complete() && reopen(&directory).is_complete());
+    }
+}

@@ -1,0 +1,39 @@
+//! The exclusive lock on a log directory.
+//!
+//! **Invariant**: only one process holds the lock. The OS releases it when the process exits.
+
+use std::fs::{DirBuilder, File, TryLockError};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use super::error::{OpenError, open_io_error};
+
+/// The name of the log file.
+pub(super) const LOG_FILE: &str = "log.redb";
+
+/// A directory that this process has locked, before its log is opened.
+#[derive(Debug)]
+pub(crate) struct DirLock {
+    pub(super) directory: PathBuf,
+    pub(super) lock: File,
+}
+
+impl DirLock {
+    /// Locks `directory`, creating it if necessary.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub(crate) fn acquire(directory: &Path) -> Result<Self, OpenError> {
+        let (path, directory) = (directory.join(LOG_FILE), directory.to_owned());
+        let io = |source| open_io_error(&path, source);
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700);
+        builder.create(&directory).map_err(io)?;
+        let lock = File::open(&directory).map_err(io)?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Self { directory, lock }),
+            Err(TryLockError::WouldBlock) => Err(OpenError::InUse { path }),
+            Err(TryLockError::Error(error)) => Err(io(error)),
+        }
+    }
+}

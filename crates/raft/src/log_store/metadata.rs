@@ -1,0 +1,70 @@
+//! The metadata that the log stores alongside its entries, as named values.
+
+use bytes::Bytes;
+
+use crate::types::{LogId, ServerId, Vote};
+
+use super::record::{RecordError, decode, encode, invalid_field};
+
+/// Declares each metadata value: its key on disk, its field in [`Facts`], and its variant of
+/// [`Metadata`].
+macro_rules! facts {
+    ($($(#[$doc:meta])* $key:literal $name:ident: $variant:ident($type:ty),)*) => {
+        /// The values that the log stores alongside its entries.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub(super) struct LogMetadata {
+            $($(#[$doc])* pub(super) $name: Option<$type>,)*
+        }
+
+        /// A new value for one field of [`Facts`].
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub(super) enum MetadataUpdate {
+            $($(#[$doc])* $variant($type),)*
+        }
+
+        impl MetadataUpdate {
+            /// Returns the key and the bytes under which the value is stored.
+            pub(super) fn encode(&self) -> (&'static str, Vec<u8>) {
+                match self {
+                    $(Self::$variant(value) => ($key, encode(value)),)*
+                }
+            }
+        }
+
+        impl LogMetadata {
+            /// Decodes the value stored under `name`.
+            ///
+            /// # Errors
+            /// [`RecordError`]: the bytes are corrupt, or the name is unknown.
+            pub(super) fn read(&mut self, name: &str, body: &[u8]) -> Result<(), RecordError> {
+                self.set(match name {
+                    $($key => MetadataUpdate::$variant(decode(body)?),)*
+                    other => return Err(invalid_field("the metadata key", &other)),
+                });
+                Ok(())
+            }
+
+            /// Replaces one value.
+            pub(super) fn set(&mut self, fact: MetadataUpdate) {
+                match fact {
+                    $(MetadataUpdate::$variant(value) => self.$name = Some(value),)*
+                }
+            }
+        }
+    };
+}
+
+facts! {
+    /// The leader or candidate that this server has voted for.
+    "vote" vote: Vote(Vote),
+    /// The last entry known to be committed.
+    "committed" committed: Committed(LogId),
+    /// The last entry that was removed from the start of the log.
+    "purged" purged: Purged(LogId),
+    /// The id of this server's cluster.
+    "cluster" cluster: Cluster(u128),
+    /// The server that owns this log.
+    "owner" owner: Owner(ServerId),
+    /// A record about snapshots. The format has it, but no server writes it.
+    "snapshot" snapshot: Snapshot(Bytes),
+}

@@ -1,0 +1,50 @@
+//! The status of a log, and classification of disk errors.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::errno::Errno;
+use nix::sys::statvfs::statvfs;
+
+/// Whether a log can be used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LogStatus {
+    /// The log is usable.
+    Open,
+    /// The disk is full. Appends wait until there is space, and then become durable.
+    DiskFull,
+    /// A write failed, for this reason. The file is closed and may be reopened.
+    Failed(Arc<str>),
+    /// The last handle was dropped, or the agent is shutting down. The file is closed.
+    Closed,
+}
+
+impl LogStatus {
+    /// Returns whether the log is permanently unusable.
+    pub(crate) fn is_terminal(&self) -> bool {
+        matches!(self, Self::Failed(_) | Self::Closed)
+    }
+}
+
+/// Returns whether `error` means that the disk or the quota is full.
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+/// Returns whether the process or the system has run out of file descriptors or memory, which is
+/// transient and corrupts nothing.
+pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw);
+    matches!(errno, Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM))
+}
+
+/// Returns the free bytes on the file system that contains `path`.
+///
+/// # Errors
+/// `statvfs` failed.
+pub(crate) fn free_space(path: &Path) -> io::Result<u64> {
+    let disk = statvfs(path)?;
+    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+}

@@ -1,0 +1,140 @@
+//! A follower's requests to the leader, and those of a server without a cluster to other servers.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use herald_store::Outcome;
+use herald_types::{Consistency, Index};
+
+use super::bounded::MAX_COMMANDS;
+use super::link::PendingResponse;
+use super::message::{Purpose, Request, Response};
+use super::target::{Dialler, Target};
+use crate::peer::{PeerClient, PeerError};
+use crate::types::{Proposal, ServerId};
+use crate::{FreshnessError, Identity, ProposeError, lock};
+
+/// Maximum bytes of commands in one message, unless a single command is larger.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// Sends requests to other servers, reusing one connection to the leader. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Forwarder {
+    dialler: Arc<Dialler>,
+    leader: Arc<Mutex<Option<Arc<Target>>>>,
+}
+
+impl Forwarder {
+    pub(super) fn new(dialler: &Arc<Dialler>) -> Self {
+        Self {
+            dialler: Arc::clone(dialler),
+            leader: Arc::default(),
+        }
+    }
+
+    /// Returns the connection to the leader, replacing it if the leader has changed.
+    fn leader_target(&self, id: ServerId, address: SocketAddr) -> Arc<Target> {
+        let mut cached = lock(&self.leader);
+        if let Some(target) = cached.as_ref().filter(|target| target.id == id) {
+            target.set_address(address);
+            return Arc::clone(target);
+        }
+        let target = Target::new(&self.dialler, id, address, Purpose::Asks);
+        Arc::clone(cached.insert(target))
+    }
+}
+
+#[async_trait]
+impl PeerClient for Forwarder {
+    async fn propose(
+        &self,
+        leader: ServerId,
+        address: SocketAddr,
+        commands: Vec<Bytes>,
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
+        let target = self.leader_target(leader, address);
+        let link = target.link().await?;
+        let expected = commands.len();
+        let mut pending: Vec<PendingResponse> = Vec::new();
+        for batch in split_batches(commands) {
+            match link.send(&Request::Propose(batch)).await {
+                Ok((_, response)) => pending.push(response),
+                Err(error) if pending.is_empty() => return Err(error),
+                // Earlier batches were sent, so the outcome is unknown.
+                Err(error) => return Err(PeerError::Unknown(error.to_string())),
+            }
+        }
+        let mut outcomes = Vec::with_capacity(expected);
+        for mut response in pending {
+            match response.wait().await? {
+                Response::Propose(results) => {
+                    let results = results.into_iter();
+                    outcomes.extend(results.map(|it| it.map(Outcome::from)));
+                }
+                other => return Err(PeerError::Unknown(describe_unexpected(&other))),
+            }
+        }
+        if outcomes.len() != expected {
+            let message = format!("{} results for {expected} commands", outcomes.len());
+            return Err(PeerError::Unknown(message));
+        }
+        Ok(outcomes)
+    }
+
+    async fn read_index(
+        &self,
+        leader: ServerId,
+        address: SocketAddr,
+        consistency: Consistency,
+    ) -> Result<Result<Index, FreshnessError>, PeerError> {
+        let target = self.leader_target(leader, address);
+        let link = target.link().await?;
+        // A read changes nothing, so any failure can be treated as not sent.
+        let response = link.call(&Request::ReadIndex(consistency)).await;
+        match response.map_err(|error| PeerError::NotSent(error.to_string()))? {
+            Response::ReadIndex(index) => Ok(index.map(Index)),
+            other => Err(PeerError::NotSent(describe_unexpected(&other))),
+        }
+    }
+
+    async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {
+        let handshake = self.dialler.connect(address, None, Purpose::Inquiry).await;
+        handshake
+            .map(|(_, initialized)| initialized)
+            .map_err(std::io::Error::other)
+    }
+
+    async fn identify(&self, id: ServerId, address: SocketAddr) -> std::io::Result<Identity> {
+        let identity = self.dialler.identify(id, address).await;
+        identity.map_err(std::io::Error::other)
+    }
+}
+
+fn describe_unexpected(response: &Response) -> String {
+    match response {
+        Response::Failed(message) => message.clone(),
+        _ => "the response does not match the request".to_owned(),
+    }
+}
+
+/// Splits commands into batches that are limited in both size and count.
+fn split_batches(commands: Vec<Bytes>) -> Vec<Vec<Proposal>> {
+    let mut batches: Vec<Vec<Proposal>> = Vec::new();
+    let mut capacity = 0;
+    for command in commands {
+        let bytes = command.len();
+        let full = |batch: &Vec<_>| batch.len() == MAX_COMMANDS;
+        if bytes > capacity || batches.last().is_none_or(full) {
+            batches.push(Vec::new());
+            capacity = MAX_BATCH_BYTES;
+        }
+        capacity = capacity.saturating_sub(bytes);
+        if let Some(batch) = batches.last_mut() {
+            batch.push(Proposal(command));
+        }
+    }
+    batches
+}

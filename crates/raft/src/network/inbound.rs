@@ -1,0 +1,55 @@
+//! The peer of an accepted inbound connection.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_base::clock;
+use herald_base::conn_limit::ConnectionPermit;
+
+use super::message::Purpose;
+use crate::lock;
+use crate::types::ServerId;
+
+/// How long a vote binds a server without a cluster to the candidate's cluster.
+const VOTE_BINDING_TIME: Duration = Duration::from_secs(30);
+
+/// The peer of an admitted connection.
+pub(super) struct InboundPeer {
+    pub(super) purpose: Purpose,
+    pub(super) from: ServerId,
+    pub(super) address: IpAddr,
+    /// The cluster that this server would join by accepting this peer's entries.
+    pub(super) joining: Option<u128>,
+    pub(super) voted_cluster: Arc<VotedCluster>,
+    /// Whether another server of this cluster has the peer's address.
+    pub(super) is_member: bool,
+    pub(super) _permit: ConnectionPermit,
+}
+
+/// The cluster in which this server last voted while it had none. A server joins a cluster only
+/// once it has a log, and until then must not help to bootstrap two. The binding is in memory and
+/// expires, so that a stranger's vote request cannot keep the server from its own cluster.
+#[derive(Debug, Default)]
+pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
+
+impl VotedCluster {
+    /// Binds this server to `cluster`, unless it is bound to another. Returns whether it may vote.
+    pub(super) fn try_bind(&self, cluster: u128) -> bool {
+        let mut bound = lock(&self.0);
+        let now = clock::now();
+        if bound.is_some_and(|(to, since)| to != cluster && now < since + VOTE_BINDING_TIME) {
+            return false;
+        }
+        *bound = Some((cluster, now));
+        true
+    }
+
+    /// Returns whether this server is bound to a cluster.
+    pub(super) fn is_bound(&self) -> bool {
+        let bound = lock(&self.0);
+        bound.is_some_and(|(_, since)| clock::now() < since + VOTE_BINDING_TIME)
+    }
+}

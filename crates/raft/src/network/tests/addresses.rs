@@ -1,0 +1,108 @@
+//! Tests with servers that have moved from their address in the log, and with impostors.
+
+use super::*;
+use crate::{ClusterRelation, Identity};
+
+/// Long enough that its bytes cannot appear in a message by chance.
+const SECRET: u128 = 0x1234_5678_9abc_def0_0fed_cba9_8765_4321;
+
+/// Gossip that reports one address for every server.
+struct Gossip(SocketAddr);
+
+impl AddressHints for Gossip {
+    fn address(&self, _: ServerId) -> Option<SocketAddr> {
+        Some(self.0)
+    }
+}
+
+/// Returns a leader's network whose gossip reports the given address.
+fn network_with_hint(fixture: &Fixture, told: SocketAddr) -> Network {
+    let (cluster, metrics) = (watch::channel(Some(SECRET)).1, Metrics::new());
+    Network::new(
+        LEADER,
+        cluster,
+        Arc::new(Gossip(told)),
+        None,
+        &metrics,
+        &fixture.tasks,
+    )
+}
+
+/// Returns an address that nothing listens on.
+async fn unused_address() -> SocketAddr {
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    socket.local_addr().unwrap()
+}
+
+/// Returns whether the follower, at the given address in the log, grants its vote.
+async fn gets_vote(network: &mut Network, logged: SocketAddr) -> bool {
+    let mut client = network.new_client(FOLLOWER, &follower(logged)).await;
+    let request = VoteRequest::new(candidate(1), None);
+    client.vote(request, option()).await.is_ok()
+}
+
+#[tokio::test]
+async fn gossip_address_is_used_after_proof_of_identity() {
+    let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
+    let mut network = network_with_hint(&fixture, fixture.address);
+    // The peer could be relaying the proof of the real server, which has another address.
+    assert!(!gets_vote(&mut network, unused_address().await).await);
+    *fixture.node.peer.lock().unwrap() = follower(fixture.address);
+    assert!(gets_vote(&mut network, unused_address().await).await);
+}
+
+#[tokio::test]
+async fn gossip_address_alone_does_not_learn_the_cluster_id() {
+    let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stranger = socket.local_addr().unwrap();
+    let (heard, mut told) = tokio::sync::mpsc::channel(1);
+    fixture.tasks.spawn(async move {
+        while let Ok((mut connection, _)) = socket.accept().await {
+            // One byte for the protocol, four for the length, then the handshake.
+            let mut bytes = vec![0; 5];
+            connection.read_exact(&mut bytes).await.unwrap();
+            let length = u32::from_be_bytes(bytes[1..].try_into().unwrap());
+            let mut hello = vec![0; length as usize];
+            connection.read_exact(&mut hello).await.unwrap();
+            heard.try_send(hello).ok();
+        }
+    });
+    let mut network = network_with_hint(&fixture, stranger);
+    assert!(!gets_vote(&mut network, unused_address().await).await);
+    let secret = postcard::to_stdvec(&SECRET).unwrap();
+    let hello = told.recv().await.unwrap();
+    assert!(!hello.windows(secret.len()).any(|part| part == secret));
+    // The server is still reachable at its address in the log.
+    assert!(gets_vote(&mut network, fixture.address).await);
+}
+
+#[tokio::test]
+async fn identity_reports_the_cluster_relation() {
+    for (theirs, expected) in [
+        (Some(SECRET), ClusterRelation::SameCluster),
+        (Some(SECRET + 1), ClusterRelation::OtherCluster),
+        (None, ClusterRelation::NoCluster),
+    ] {
+        let fixture = Fixture::new(Some(SECRET), theirs).await;
+        let identity = fixture
+            .network
+            .peer_client()
+            .identify(FOLLOWER, fixture.address)
+            .await;
+        let peer = fixture.node.server_info().peer;
+        let leaving = false;
+        let expected = Identity {
+            peer,
+            relation: expected,
+            leaving,
+        };
+        assert_eq!(identity.unwrap(), expected);
+        let other = fixture
+            .network
+            .peer_client()
+            .identify(LEADER, fixture.address)
+            .await;
+        assert!(other.is_err(), "another server is there");
+    }
+}

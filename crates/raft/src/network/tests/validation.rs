@@ -1,0 +1,336 @@
+//! Well-formed messages that no correct server would send. Each closes the connection without
+//! reaching the node.
+
+use openraft::entry::RaftEntry as _;
+
+use super::hostile::{hello, raw_connection, send_handshake};
+use super::*;
+use crate::network::message::{self, Envelope, Request, Response};
+
+type Entries = AppendEntriesRequest<Types>;
+
+/// Sends a request on a new connection with this purpose. Returns `None` if the connection is
+/// closed.
+async fn send_request(fixture: &Fixture, purpose: Purpose, body: Request) -> Option<Response> {
+    let mut connection = raw_connection(fixture).await;
+    let mut bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
+    let number = 1;
+    message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+    let welcome = send_handshake(&mut connection, &bytes).await;
+    assert!(matches!(welcome, Welcome::Accepted { .. }), "{welcome:?}");
+    let mut prefix = [0; 4];
+    if connection.read_exact(&mut prefix).await.is_err() {
+        return None;
+    }
+    let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
+    connection.read_exact(&mut frame).await.unwrap();
+    Some(message::decode::<Envelope<Response>>(&frame).unwrap().body)
+}
+
+/// Asserts that each request counts as a violation and does not reach the node.
+async fn assert_rejected(purpose: Purpose, requests: Vec<Request>) {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    for (number, request) in (1..).zip(requests) {
+        let text = format!("{request:?}");
+        let text: String = text.chars().take(300).collect();
+        let response = send_request(&fixture, purpose, request).await;
+        assert_eq!(response, None, "{text}");
+        let counted = async {
+            while fixture.metrics.violations.get() < number {
+                tokio::task::yield_now().await;
+            }
+        };
+        let counted = tokio::time::timeout(Duration::from_secs(20), counted).await;
+        assert!(counted.is_ok(), "{text}");
+    }
+    assert!(fixture.node.appended.lock().unwrap().is_empty());
+    assert!(fixture.node.installed.lock().unwrap().is_none());
+}
+
+fn append_with(change: impl FnOnce(&mut Entries)) -> Request {
+    let mut request = entries(5..=7, 1);
+    change(&mut request);
+    Request::Append(request)
+}
+
+fn corrupt_command() -> Bytes {
+    let mut bytes = command(1).to_vec();
+    bytes[20] ^= 1;
+    bytes.into()
+}
+
+/// Returns a command of a known kind with an invalid body.
+fn undecodable_command() -> Bytes {
+    let mut out = vec![1, 0, 0, 0, 1, 0, 0, 0, 9];
+    let checksum = crc32c::crc32c(&out);
+    out.extend(checksum.to_le_bytes());
+    out.into()
+}
+
+#[tokio::test]
+async fn invalid_commands_are_not_proposed() {
+    let garbage = [
+        Bytes::from_static(&[0xff, 0xfe, 0xfd, 0xfc, 0xfb]),
+        Bytes::new(),
+        corrupt_command(),
+        undecodable_command(),
+    ];
+    let proposals =
+        garbage.map(|last| Request::Propose(vec![Proposal(command(1)), Proposal(last)]));
+    assert_rejected(Purpose::Asks, proposals.into()).await;
+}
+
+#[tokio::test]
+async fn commands_from_a_newer_release_are_not_proposed() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let proposal = Request::Propose(vec![Proposal(newer_release_command(1))]);
+    let response = send_request(&fixture, Purpose::Asks, proposal).await;
+    let Some(Response::Failed(text)) = response else {
+        panic!("{response:?}");
+    };
+    assert!(text.contains("later release"), "{text}");
+    assert_eq!(fixture.metrics.violations.get(), 0);
+}
+
+#[tokio::test]
+async fn entries_with_invalid_commands_are_rejected() {
+    let garbage = [
+        Bytes::from_static(&[0xff, 0xfe, 0xfd, 0xfc, 0xfb]),
+        Bytes::new(),
+        corrupt_command(),
+    ];
+    let entries = garbage.map(|command| {
+        append_with(|request| request.entries[1].payload = EntryPayload::Normal(Proposal(command)))
+    });
+    assert_rejected(Purpose::Log, entries.into()).await;
+}
+
+#[tokio::test]
+async fn implausible_terms_and_indexes_are_rejected() {
+    let vote_of = |term| VoteOf::<Types>::new(term, LEADER);
+    let led_by = |term| VoteOf::<Types>::new_committed(term, LEADER);
+    let at = |term, index| Some(log_id::<Types>(term, LEADER, index));
+    let terms = [u64::MAX, (1 << 62) + 1];
+    let mut requests = Vec::new();
+    for pre_vote in [false, true] {
+        // Voters adopt a candidate's term, so its limit is lower.
+        let request = VoteRequest::new(vote_of((1 << 16) + 1), None);
+        requests.push(Request::Vote { request, pre_vote });
+    }
+    for term in terms {
+        for pre_vote in [false, true] {
+            let request = VoteRequest::new(vote_of(term), None);
+            requests.push(Request::Vote { request, pre_vote });
+            let request = VoteRequest::new(vote_of(1), at(term, 1));
+            requests.push(Request::Vote { request, pre_vote });
+        }
+        let transfer = TransferLeaderRequest::new(led_by(term), FOLLOWER, None);
+        requests.push(Request::Transfer(transfer));
+        requests.push(append_with(|request| request.vote = led_by(term)));
+    }
+    for index in [u64::MAX, (1 << 62) + 1, (1 << 48) + 1] {
+        let request = VoteRequest::new(vote_of(1), at(1, index));
+        let pre_vote = false;
+        requests.push(Request::Vote { request, pre_vote });
+        requests.push(append_with(|request| request.leader_commit = at(1, index)));
+        requests.push(append_with(|request| {
+            request.entries.clear();
+            request.prev_log_id = at(1, index);
+        }));
+    }
+    assert_rejected(Purpose::Heartbeats, requests).await;
+    let end = |vote, meta| Request::SnapshotEnd {
+        vote,
+        meta,
+        bytes: 0,
+        checksum: 0,
+    };
+    let mut ends = Vec::new();
+    for last in [at(1, u64::MAX), at(1, (1 << 48) + 1)] {
+        let mut meta = meta();
+        meta.last_log_id = last;
+        ends.push(end(vote(1), meta));
+    }
+    ends.push(end(led_by(u64::MAX), meta()));
+    assert_rejected(Purpose::Snapshot, ends).await;
+}
+
+#[tokio::test]
+async fn server_with_a_log_rejects_a_leader_far_ahead() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    *fixture.node.position.lock().unwrap() = LogPosition { term: 1, index: 1 };
+    let term = 2 + (1 << 32);
+    let request = append_with(|request| {
+        request.vote = VoteOf::<Types>::new_committed(term, LEADER);
+    });
+    assert_eq!(
+        send_request(&fixture, Purpose::Heartbeats, request).await,
+        None
+    );
+    assert_eq!(fixture.metrics.violations.get(), 1);
+}
+
+#[tokio::test]
+async fn response_with_an_implausible_term_is_rejected() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
+    *fixture.node.higher_term.lock().unwrap() = (1 << 32) + 1;
+    let higher = entries(778..=778, 0);
+    let response = client.append_entries(higher.clone(), option()).await;
+    let accepted = AppendEntriesResponse::HigherVote(vote((1 << 32) + 1));
+    assert_eq!(response.unwrap(), accepted);
+    *fixture.node.higher_term.lock().unwrap() = u64::MAX;
+    assert!(client.append_entries(higher, option()).await.is_err());
+    assert_eq!(fixture.metrics.violations.get(), 1);
+}
+
+#[tokio::test]
+async fn server_far_behind_can_catch_up() {
+    let (term, index) = (1 << 40, 1 << 50);
+    for (newest, term, index) in [
+        (
+            LogPosition { term, index },
+            term + (1 << 32),
+            index + (1 << 40),
+        ),
+        // Very far ahead, but an empty server has no state to protect.
+        (LogPosition::default(), term, 1 << 40),
+    ] {
+        let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+        *fixture.node.position.lock().unwrap() = newest;
+        let request = append_with(|request| {
+            request.vote = VoteOf::<Types>::new_committed(term, LEADER);
+            request.prev_log_id = Some(log_id::<Types>(term, LEADER, index));
+            request.entries.clear();
+        });
+        let response = send_request(&fixture, Purpose::Heartbeats, request).await;
+        let accepted = Response::Append(AppendEntriesResponse::Success);
+        assert_eq!(response, Some(accepted));
+    }
+}
+
+#[tokio::test]
+async fn oversized_membership_is_rejected() {
+    let many = |count: u128| {
+        let ids: BTreeSet<_> = (1..=count).map(ServerId).collect();
+        let peer = Peer {
+            name: "s".to_owned(),
+            address: ([127, 0, 0, 1], 8300).into(),
+        };
+        let peers = ids.iter().map(|id| (*id, peer.clone()));
+        let peers: BTreeMap<_, _> = peers.collect();
+        let servers = Membership::new(vec![ids], peers).unwrap();
+        append_with(|request| request.entries[1].payload = EntryPayload::Membership(servers))
+    };
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let response = send_request(&fixture, Purpose::Log, many(64)).await;
+    let accepted = Response::Append(AppendEntriesResponse::Success);
+    assert_eq!(response, Some(accepted));
+    assert_rejected(Purpose::Log, vec![many(65), many(100_000)]).await;
+}
+
+#[tokio::test]
+async fn server_may_only_send_its_own_vote() {
+    let other = ServerId(9);
+    let led = VoteOf::<Types>::new_committed(1, other);
+    let candidate_of = |vote| Request::Vote {
+        request: VoteRequest::new(vote, None),
+        pre_vote: false,
+    };
+    let transfer = |vote| Request::Transfer(TransferLeaderRequest::new(vote, FOLLOWER, None));
+    let requests = vec![
+        append_with(|request| request.vote = led),
+        append_with(|request| request.vote = candidate(1)),
+        candidate_of(VoteOf::<Types>::new(1, other)),
+        // Not even this server's own vote.
+        candidate_of(VoteOf::<Types>::new(1, FOLLOWER)),
+        candidate_of(vote(1)),
+        transfer(led),
+        transfer(candidate(1)),
+    ];
+    assert_rejected(Purpose::Heartbeats, requests).await;
+    let ends = [led, candidate(1)].map(|vote| Request::SnapshotEnd {
+        vote,
+        meta: meta(),
+        bytes: 0,
+        checksum: 0,
+    });
+    assert_rejected(Purpose::Snapshot, ends.into()).await;
+}
+
+#[tokio::test]
+async fn impossible_logs_are_rejected() {
+    let blank = |term, index| blank_ent::<Types>(term, LEADER, index);
+    let at = |term, index| Some(log_id::<Types>(term, LEADER, index));
+    let later = |change: fn(&mut Entries)| {
+        append_with(|request| {
+            request.vote = vote(3);
+            change(request);
+        })
+    };
+    let logs = vec![
+        // Newer than the sender.
+        append_with(|request| request.entries[2] = blank(2, 7)),
+        append_with(|request| request.prev_log_id = at(2, 4)),
+        append_with(|request| request.leader_commit = at(2, 4)),
+        // Leaders that decrease.
+        later(|request| request.entries[0] = blank_ent::<Types>(2, LEADER, 5)),
+        later(|request| request.leader_commit = Some(log_id::<Types>(2, LEADER, 6))),
+        later(|request| {
+            for entry in &mut request.entries {
+                *entry = blank_ent::<Types>(3, LEADER, entry.index());
+            }
+            request.leader_commit = Some(log_id::<Types>(1, LEADER, 900));
+        }),
+        // Not contiguous.
+        append_with(|request| drop(request.entries.remove(1))),
+        append_with(|request| request.prev_log_id = None),
+        append_with(|request| request.prev_log_id = at(1, 5)),
+    ];
+    assert_rejected(Purpose::Log, logs).await;
+}
+
+#[tokio::test]
+async fn membership_without_voters_is_rejected() {
+    let nobody = || Membership::<ServerId, Peer>::default();
+    let entry =
+        append_with(|request| request.entries[1].payload = EntryPayload::Membership(nobody()));
+    assert_rejected(Purpose::Log, vec![entry]).await;
+    let mut meta = meta();
+    meta.last_membership =
+        openraft::StoredMembership::new(*meta.last_membership.log_id(), nobody());
+    let (bytes, checksum) = (0, 0);
+    let end = Request::SnapshotEnd {
+        vote: vote(1),
+        meta,
+        bytes,
+        checksum,
+    };
+    assert_rejected(Purpose::Snapshot, vec![end]).await;
+}
+
+#[tokio::test]
+async fn messages_with_too_many_items_are_rejected() {
+    let propose = Request::Propose(vec![Proposal(command(1)); 513]);
+    assert_rejected(Purpose::Asks, vec![propose]).await;
+    let many = Request::Append(entries(1..=4_097, 0));
+    assert_rejected(Purpose::Log, vec![many]).await;
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let propose = Request::Propose(vec![Proposal(command(1)); 512]);
+    let response = send_request(&fixture, Purpose::Asks, propose).await;
+    assert!(matches!(response, Some(Response::Propose(all)) if all.len() == 512));
+}
+
+#[tokio::test]
+async fn sender_respects_the_item_limits() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
+    let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
+    assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(*fixture.node.appended.lock().unwrap(), [1, 4_097, 8_193]);
+    let ask = fixture.network.peer_client();
+    let commands = vec![command(1); 1_300];
+    let outcomes = ask.propose(FOLLOWER, fixture.address, commands).await;
+    assert_eq!(outcomes.unwrap().len(), 1_300);
+    assert_eq!(fixture.metrics.violations.get(), 0);
+}

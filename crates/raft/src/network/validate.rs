@@ -1,0 +1,242 @@
+//! Validates a request before the node acts on it: it must belong on its connection, speak only for
+//! its sender, and contain nothing that would break the log or openraft.
+//!
+//! openraft trusts the servers of its cluster. Given a message that no correct server could send,
+//! it panics or persists the damage, so such messages are stopped here.
+//!
+//! **Invariant**: no accepted message can make a term or an index overflow, now or later.
+//! **Invariant**: no command is accepted that no release could decode.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use openraft::{EntryPayload, Membership};
+
+use herald_store::stored::{self, StoredError};
+
+use super::message::{Purpose, Request, SNAPSHOT_CHUNK_BYTES, invalid_data};
+use super::split;
+use crate::peer::PeerService;
+use crate::types::{
+    AppendRequest, LogId, LogPosition, MAX_SERVERS, Peer, Proposal, ServerId, SnapshotMeta,
+    TransferRequest, Vote, VoteRequest,
+};
+
+/// How many terms another server may be ahead. Each term takes an election, so no real cluster
+/// reaches this.
+pub(super) const MAX_TERMS_AHEAD: u64 = 1 << 32;
+/// How many terms a candidate may be ahead, since a voter adopts its term. Far lower than for
+/// leaders, so that it takes many such jumps before an absent server can no longer catch up.
+const MAX_CANDIDATE_TERMS_AHEAD: u64 = 1 << 16;
+/// How many indexes another server may be ahead. A new server is behind by the whole log, which
+/// will not grow this long in centuries.
+const MAX_INDEXES_AHEAD: u64 = 1 << 48;
+/// Absolute limit on terms and indexes, however often they are advanced.
+const MAX_TERM_OR_INDEX: u64 = 1 << 62;
+
+/// Validates a request from server `from` on a connection with the given purpose.
+///
+/// # Errors
+/// `InvalidData`: the request is not allowed on this connection, or no correct server would send
+/// it.
+pub(super) fn validate_request(
+    purpose: Purpose,
+    from: ServerId,
+    service: &dyn PeerService,
+    request: &Request,
+) -> io::Result<()> {
+    let sender = || Validator {
+        id: from,
+        local: service.log_position(),
+    };
+    match (purpose, request) {
+        (Purpose::Log | Purpose::Heartbeats, Request::Append(request)) => {
+            sender().check_append(request)
+        }
+        (Purpose::Heartbeats, Request::Vote { request, .. }) => sender().check_vote(request),
+        (Purpose::Heartbeats, Request::Transfer(request)) => sender().check_transfer(request),
+        (Purpose::Snapshot, Request::SnapshotChunk(bytes))
+            if bytes.0.len() > SNAPSHOT_CHUNK_BYTES =>
+        {
+            Err(invalid_data("snapshot chunk is too large"))
+        }
+        (Purpose::Snapshot, Request::SnapshotEnd { vote, meta, .. }) => {
+            sender().check_snapshot(vote, meta)
+        }
+        (Purpose::Snapshot, Request::SnapshotBegin | Request::SnapshotChunk(_))
+        | (Purpose::Asks, Request::Propose(_) | Request::ReadIndex(_)) => Ok(()),
+        _ => {
+            let (kind, purpose) = (request.as_str(), purpose.as_str());
+            Err(invalid_data(&format!(
+                "a {kind} on a connection for {purpose}"
+            )))
+        }
+    }
+}
+
+/// Checks that this server can decode all of `commands`, since one that it cannot apply would stop
+/// it. The inner error means that a command is from a newer release.
+///
+/// # Errors
+/// `InvalidData`: no release could decode a command.
+pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
+    for Proposal(command) in commands {
+        match stored::decode(command) {
+            Ok(_) => {}
+            Err(newer @ StoredError::Newer { .. }) => return Ok(Err(newer.to_string())),
+            Err(error) => return Err(invalid_data(&format!("invalid command: {error}"))),
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Validates the messages of one sender against the local term and last index.
+struct Validator {
+    id: ServerId,
+    local: LogPosition,
+}
+
+impl Validator {
+    fn check_append(&self, request: &AppendRequest) -> io::Result<()> {
+        self.check_is_leader(&request.vote)?;
+        let reason = "entries are not contiguous";
+        reject_if(!split::is_contiguous(request), reason)?;
+        let previous = request.prev_log_id.iter();
+        let ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
+        self.check_log_ids(&request.vote, ids, request.leader_commit.as_ref())?;
+        request
+            .entries
+            .iter()
+            .try_for_each(|entry| match &entry.payload {
+                EntryPayload::Blank => Ok(()),
+                // Accept a command that only a newer release understands. It stops this server with
+                // a clear error, and is applied after the upgrade.
+                EntryPayload::Normal(Proposal(command)) => {
+                    stored::verify(command).map_err(|error| {
+                        invalid_data(&format!("invalid command in an entry: {error}"))
+                    })
+                }
+                EntryPayload::Membership(servers) => validate_membership(servers),
+            })
+    }
+
+    /// Checks that the leaders of the log ids never decrease, and that none is newer than the
+    /// sender.
+    fn check_log_ids<'a>(
+        &self,
+        vote: &Vote,
+        ids: impl Iterator<Item = &'a LogId>,
+        commit: Option<&LogId>,
+    ) -> io::Result<()> {
+        let mut last: Option<&LogId> = None;
+        for id in ids {
+            let reason = "an entry has an earlier leader than the previous entry";
+            reject_if(
+                last.is_some_and(|last| id.leader_id < last.leader_id),
+                reason,
+            )?;
+            last = Some(id);
+        }
+        if let (Some(last), Some(commit)) = (last, commit) {
+            let ordered = if commit.index > last.index {
+                commit.leader_id >= last.leader_id
+            } else {
+                commit.leader_id <= last.leader_id
+            };
+            let reason = "the commit index is inconsistent with the entries";
+            reject_if(!ordered, reason)?;
+        }
+        for id in last.into_iter().chain(commit) {
+            let reason = "an entry has a later leader than its sender";
+            reject_if(id.leader_id > vote.leader_id, reason)?;
+            self.check_log_id(id)?;
+        }
+        Ok(())
+    }
+
+    fn check_vote(&self, request: &VoteRequest) -> io::Result<()> {
+        self.check_own_vote(&request.vote)?;
+        reject_if(request.vote.committed, "a vote request claims leadership")?;
+        let term = request.vote.leader_id.term;
+        check_plausible("term", term, self.local.term, MAX_CANDIDATE_TERMS_AHEAD)?;
+        request
+            .last_log_id
+            .map_or(Ok(()), |id| self.check_log_id(&id))
+    }
+
+    fn check_transfer(&self, request: &TransferRequest) -> io::Result<()> {
+        self.check_is_leader(request.from_leader())?;
+        request
+            .last_log_id()
+            .map_or(Ok(()), |id| self.check_log_id(id))
+    }
+
+    fn check_snapshot(&self, vote: &Vote, meta: &SnapshotMeta) -> io::Result<()> {
+        self.check_is_leader(vote)?;
+        self.check_log_ids(
+            vote,
+            meta.last_log_id.iter(),
+            meta.last_membership.log_id().as_ref(),
+        )?;
+        validate_membership(meta.last_membership.membership())
+    }
+
+    fn check_is_leader(&self, vote: &Vote) -> io::Result<()> {
+        self.check_own_vote(vote)?;
+        reject_if(
+            !vote.committed,
+            "a candidate sent a request that only a leader may send",
+        )
+    }
+
+    fn check_own_vote(&self, vote: &Vote) -> io::Result<()> {
+        let (id, leader) = (self.id, vote.leader_id.node_id);
+        if leader != id {
+            return Err(invalid_data(&format!(
+                "server {id} speaks for server {leader}"
+            )));
+        }
+        self.check_term(vote.leader_id.term)
+    }
+
+    fn check_log_id(&self, id: &LogId) -> io::Result<()> {
+        self.check_term(id.leader_id.term)?;
+        check_plausible("index", id.index, self.local.index, MAX_INDEXES_AHEAD)
+    }
+
+    /// Checks a term. A server with no state yet accepts a cluster of any age.
+    fn check_term(&self, term: u64) -> io::Result<()> {
+        let ahead = match self.local {
+            LogPosition { term: 0, index: 0 } => MAX_TERM_OR_INDEX,
+            LogPosition { .. } => MAX_TERMS_AHEAD,
+        };
+        check_plausible("term", term, self.local.term, ahead)
+    }
+}
+
+/// Checks that a term or index from a peer is at most `ahead` beyond the local one.
+pub(super) fn check_plausible(what: &str, number: u64, newest: u64, ahead: u64) -> io::Result<()> {
+    if number > newest.saturating_add(ahead).min(MAX_TERM_OR_INDEX) {
+        let reason = format!("{what} {number} is implausibly far ahead of {newest}");
+        return Err(invalid_data(&reason));
+    }
+    Ok(())
+}
+
+fn validate_membership(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
+    let reason = "more servers than a cluster may have";
+    reject_if(servers.nodes().count() > MAX_SERVERS, reason)?;
+    let sets = servers.get_joint_config();
+    let is_valid =
+        |set: &BTreeSet<_>| !set.is_empty() && set.iter().all(|id| servers.get_node(id).is_some());
+    let reason = "a membership has no voters, or unknown ones";
+    reject_if(sets.is_empty() || !sets.iter().all(is_valid), reason)
+}
+
+fn reject_if(condition: bool, reason: &str) -> io::Result<()> {
+    if condition {
+        Err(invalid_data(reason))
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,260 @@
+//! Handles requests from other servers.
+
+use std::cmp::Ordering;
+use std::io;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use openraft::alias::SnapshotOf;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use herald_base::clock;
+use herald_store::Outcome;
+use herald_types::{Consistency, Index};
+
+use super::Node;
+use crate::core::SubmitError;
+use crate::peer::{NodeFailure, PeerService, ServerInfo};
+use crate::snapshots::{PartialSnapshot, SnapshotImage, SnapshotStore};
+use crate::types::{
+    AppendRequest, AppendResponse, LogId, LogPosition, ServerId, SnapshotMeta, SnapshotResponse,
+    TransferRequest, TransferResponse, Types, Vote, VoteRequest, VoteResponse,
+};
+use crate::{FreshnessError, ProposeError, lock, proposer};
+
+fn node_failure(error: impl std::fmt::Display) -> NodeFailure {
+    NodeFailure(error.to_string())
+}
+
+#[async_trait]
+impl PeerService for Node {
+    async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure> {
+        self.ensure_disk_space()?;
+        self.validate_entries(&request)?;
+        let (vote, committed) = (request.vote, request.leader_commit);
+        let response = self.core.openraft.append_entries(request).await;
+        let response = response.map_err(node_failure)?;
+        // A sender with an older vote is not the leader.
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            *lock(&self.core.last_heard) = Some(clock::now());
+            let metrics = self.core.openraft.metrics();
+            let local_committed = metrics.borrow_watched().local_committed;
+            // Once the log is complete, this server may stand for election.
+            if self
+                .core
+                .vote_guard
+                .observe_commit(&vote, committed, local_committed)
+            {
+                self.core.openraft.runtime_config().elect(true);
+            }
+        }
+        Ok(response)
+    }
+
+    async fn vote(
+        &self,
+        request: VoteRequest,
+        pre_vote: bool,
+    ) -> Result<VoteResponse, NodeFailure> {
+        if self.no_votes_until.is_some_and(|from| clock::now() < from) {
+            return Err(node_failure("this server has started just now"));
+        }
+        self.ensure_disk_space()?;
+        if !self.core.vote_guard.may_vote(&request) {
+            return Err(node_failure("this server has yet to get what is committed"));
+        }
+        let raft = &self.core.openraft;
+        // A transfer wins votes even from servers that still hear a leader, so only a voter may
+        // claim one.
+        if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
+            return Err(node_failure("no voter, to which nobody hands the lead"));
+        }
+        if pre_vote {
+            return raft.pre_vote(request).await.map_err(node_failure);
+        }
+        let response = raft.vote(request).await.map_err(node_failure)?;
+        if response.vote_granted {
+            self.core.mark_log_complete();
+        }
+        Ok(response)
+    }
+
+    fn begin_snapshot(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure> {
+        let from_leader = self.log.leader() == Some(from);
+        self.snapshots
+            .begin_receive(from_leader)
+            .map_err(node_failure)
+    }
+
+    async fn install_snapshot(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        image: SnapshotImage,
+    ) -> Result<SnapshotResponse, NodeFailure> {
+        let valid = self.validate_snapshot(&vote, &meta, &image).await;
+        valid.inspect_err(|_| SnapshotStore::discard(&image))?;
+        let snapshot = SnapshotOf::<Types, SnapshotImage> {
+            meta,
+            snapshot: image.clone(),
+        };
+        let raft = &self.core.openraft;
+        let installed = raft.install_full_snapshot(vote, snapshot).await;
+        self.snapshots.clear_verified();
+        SnapshotStore::discard(&image);
+        let installed = installed.map_err(node_failure)?;
+        // A sender with an older vote is not the leader.
+        if installed.vote == vote {
+            *lock(&self.core.last_heard) = Some(clock::now());
+        }
+        Ok(installed)
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: TransferRequest,
+    ) -> Result<TransferResponse, NodeFailure> {
+        if !self.core.vote_guard.is_complete() {
+            return Err(node_failure("this server has yet to get what is committed"));
+        }
+        let response = self.core.openraft.handle_transfer_leader(request).await;
+        response.map_err(node_failure)
+    }
+
+    async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
+        let limit = self.core.write_timeout;
+        let error = |submit_error| match submit_error {
+            // The follower will wait for another leader.
+            SubmitError::NotLeader | SubmitError::Stopped | SubmitError::DiskFull => {
+                ProposeError::NoLeader
+            }
+            SubmitError::Unknown => ProposeError::Deadline { limit },
+        };
+        let size = commands.iter().try_for_each(proposer::validate_size);
+        if let Err(too_large) = size {
+            return vec![Err(too_large); commands.len()];
+        }
+        let results = self.inbox.submit(commands).await;
+        results
+            .into_iter()
+            .map(|result| result.map_err(error))
+            .collect()
+    }
+
+    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
+        self.core.read_index(consistency).await
+    }
+
+    fn cluster_id(&self) -> Option<u128> {
+        self.log.cluster_id()
+    }
+
+    async fn join_cluster(&self, cluster: u128) -> Result<(), NodeFailure> {
+        match self.log.cluster_id() {
+            Some(ours) if ours == cluster => Ok(()),
+            Some(_) => Err(node_failure("this server is in another cluster")),
+            None => self.set_cluster_id(cluster).await.map_err(node_failure),
+        }
+    }
+
+    fn is_initialized(&self) -> bool {
+        self.log.is_initialized()
+    }
+
+    fn server_info(&self) -> ServerInfo {
+        ServerInfo {
+            peer: self.peer.clone(),
+            leaving: self.core.leaving.load(Relaxed),
+        }
+    }
+
+    fn log_position(&self) -> LogPosition {
+        self.log.position()
+    }
+
+    fn is_member(&self, address: IpAddr) -> bool {
+        let is_there = |ip: IpAddr| ip.to_canonical() == address.to_canonical();
+        let status = self.core.status.borrow();
+        let mut others = status.servers.iter();
+        others.any(|server| server.id != self.core.id && is_there(server.peer.address.ip()))
+    }
+}
+
+impl Node {
+    /// Persists the cluster id, and presents it to other servers from then on.
+    pub(super) async fn set_cluster_id(&self, cluster: u128) -> io::Result<()> {
+        self.log.set_cluster_id(cluster).await?;
+        self.cluster.send_replace(Some(cluster));
+        Ok(())
+    }
+
+    /// Rejects requests while the disk is full. openraft would buffer every message, even an empty
+    /// one, until earlier ones are durable, and anything it applied meanwhile would not be on the
+    /// local disk.
+    fn ensure_disk_space(&self) -> Result<(), NodeFailure> {
+        if self.core.is_disk_full() {
+            return Err(node_failure("the disk of this server is full"));
+        }
+        Ok(())
+    }
+
+    /// Rejects entries that contradict the committed log, since openraft would truncate committed
+    /// entries for them.
+    fn validate_entries(&self, request: &AppendRequest) -> Result<(), NodeFailure> {
+        let metrics = self.core.openraft.metrics();
+        let metrics = metrics.borrow_watched();
+        // Validate only the entries of a current leader; openraft itself rejects an older vote.
+        let Some(committed) = metrics
+            .local_committed
+            .filter(|_| request.vote >= metrics.vote)
+        else {
+            return Ok(());
+        };
+        let first = request.prev_log_id.iter();
+        let mut ids = first.chain(request.entries.iter().map(|entry| &entry.log_id));
+        if ids.all(|id| is_consistent(id, &committed)) {
+            return Ok(());
+        }
+        Err(node_failure("the entries contradict what is committed"))
+    }
+
+    /// Rejects a snapshot that no leader could have, or that cannot be read, since either would
+    /// stop openraft permanently.
+    async fn validate_snapshot(
+        &self,
+        vote: &Vote,
+        meta: &SnapshotMeta,
+        image: &SnapshotImage,
+    ) -> Result<(), NodeFailure> {
+        let Some(last) = meta.last_log_id else {
+            return Err(node_failure("the snapshot is of nothing"));
+        };
+        if last.leader_id > vote.leader_id {
+            return Err(node_failure("the snapshot is newer than its sender"));
+        }
+        let committed = self
+            .core
+            .openraft
+            .metrics()
+            .borrow_watched()
+            .local_committed;
+        if committed.is_some_and(|committed| !is_consistent(&last, &committed)) {
+            return Err(node_failure("the snapshot contradicts what is committed"));
+        }
+        let (snapshots, meta, image) = (self.snapshots.clone(), meta.clone(), image.clone());
+        let read = tokio::task::spawn_blocking(move || snapshots.verify(&meta, &image));
+        let read = read.await.map_err(node_failure)?;
+        read.map_err(node_failure)
+    }
+}
+
+/// Returns whether both ids can be in one log, in which leaders never decrease.
+fn is_consistent(id: &LogId, committed: &LogId) -> bool {
+    match id.index.cmp(&committed.index) {
+        Ordering::Less => id.leader_id <= committed.leader_id,
+        Ordering::Equal => id.leader_id == committed.leader_id,
+        Ordering::Greater => id.leader_id >= committed.leader_id,
+    }
+}

@@ -1,0 +1,209 @@
+//! Bootstraps the cluster, changes its membership, and transfers leadership.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, Instant as _};
+use tokio::time::timeout;
+
+use herald_types::Index;
+
+use super::Node;
+use crate::core::Core;
+use crate::types::{Contact, LogId, MAX_SERVERS, Peer, ServerId, Types};
+use crate::{ChangeError, MembershipChange};
+
+/// Maximum wait for a change to be committed.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for another server to become the leader.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// Bootstraps the cluster. Must run on openraft's thread.
+    pub(crate) async fn bootstrap(
+        &self,
+        servers: BTreeMap<ServerId, Peer>,
+    ) -> Result<(), ChangeError> {
+        let guard = self.membership_lock.try_lock();
+        let _guard = guard.map_err(|_| ChangeError::InProgress)?;
+        let raft = &self.core.openraft;
+        if raft.is_initialized().await.map_err(change_failed)? {
+            let message = "this server already has a log, so it belongs to a cluster";
+            return Err(change_failed(message));
+        }
+        if !servers.contains_key(&self.core.id) {
+            let message = "this server is not among the servers that bootstrap the cluster";
+            return Err(change_failed(message));
+        }
+        if servers.len() > MAX_SERVERS {
+            return Err(too_many_servers());
+        }
+        let is_single = servers.len() == 1;
+        // The cluster id must exist before any vote is requested, or other servers reject the
+        // connection.
+        if self.log.cluster_id().is_none() {
+            self.set_cluster_id(rand::random())
+                .await
+                .map_err(change_failed)?;
+        }
+        self.core.mark_log_complete();
+        raft.initialize(servers).await.map_err(change_failed)?;
+        if is_single {
+            let mut status = self.core.status.subscribe();
+            let leads = status.wait_for(|status| status.is_leader());
+            let leads = timeout(CHANGE_TIMEOUT, leads).await;
+            leads
+                .map_err(|_| change_failed("this server is not the leader yet"))?
+                .map_err(change_failed)?;
+        }
+        Ok(())
+    }
+
+    /// See [`super::super::Raft::change_membership`]. Continues even if the caller is cancelled.
+    pub(crate) async fn change_membership(
+        &self,
+        change: MembershipChange,
+    ) -> Result<(), ChangeError> {
+        let guard = Arc::clone(&self.membership_lock).try_lock_owned();
+        let guard = guard.map_err(|_| ChangeError::InProgress)?;
+        let core = self.core.clone();
+        self.run_change(async move {
+            let _guard = guard;
+            core.change_membership(change).await
+        })
+        .await
+    }
+
+    /// Runs `work` on openraft's thread, where it continues even if the caller is cancelled and
+    /// uses openraft's clock.
+    pub(crate) async fn run_change<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
+    ) -> Result<T, ChangeError> {
+        let done = self.run_on_raft_thread(work).await;
+        done.unwrap_or_else(|| Err(change_failed("this server is shutting down")))
+    }
+
+    /// Runs `work` on openraft's thread, using its clock. Returns `None` if that thread has exited.
+    pub(crate) async fn run_on_raft_thread<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        self.runtime.spawn(work).await.ok()
+    }
+}
+
+impl Core {
+    /// Marks the log as complete and lets this server stand for election.
+    pub(super) fn mark_log_complete(&self) {
+        self.vote_guard.mark_complete();
+        self.openraft.runtime_config().elect(true);
+    }
+
+    /// See [`super::super::Raft::contacts`].
+    pub(crate) fn contacts(&self) -> BTreeMap<ServerId, Contact> {
+        let metrics = self.openraft.metrics();
+        let metrics = metrics.borrow_watched();
+        let others = metrics.replication.iter().flatten();
+        let others = others.filter(|(id, _)| **id != self.id);
+        let heartbeats = metrics.heartbeat.as_ref();
+        let contact = |(id, matched): (&ServerId, &Option<LogId>)| {
+            let last_response = heartbeats.and_then(|all| all.get(id)?.as_ref());
+            let since_response = last_response.map(|last_response| last_response.elapsed());
+            let contact = Contact {
+                responsive: since_response
+                    .is_some_and(|since_response| since_response < self.timers.max_silence),
+                since_response,
+                // A server that was never reached has no match index, rather than index 0.
+                matched: matched.as_ref().map(|matched| Index(matched.index)),
+            };
+            (*id, contact)
+        };
+        others.map(contact).collect()
+    }
+
+    /// Returns whether `id` is already a member, or there is capacity for another.
+    fn can_add(&self, id: ServerId) -> bool {
+        let metrics = self.openraft.metrics();
+        let metrics = metrics.borrow_watched();
+        let servers = metrics.membership_config.membership();
+        servers.get_node(&id).is_some() || servers.nodes().count() < MAX_SERVERS
+    }
+
+    async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
+        let (members, retain) = match change {
+            MembershipChange::AddLearner(id, _) if !self.can_add(id) => {
+                return Err(too_many_servers());
+            }
+            MembershipChange::AddLearner(id, peer) => {
+                (ChangeMembers::AddNodes([(id, peer)].into()), true)
+            }
+            MembershipChange::Promote(ids) => (ChangeMembers::AddVoterIds(ids), true),
+            MembershipChange::Remove(ids) if ids.iter().any(|id| self.is_voter(*id)) => {
+                (ChangeMembers::RemoveVoters(ids), false)
+            }
+            MembershipChange::Remove(ids) => (ChangeMembers::RemoveNodes(ids), true),
+            MembershipChange::Update(id, peer) => {
+                (ChangeMembers::SetNodes([(id, peer)].into()), true)
+            }
+            // An empty change, which only completes the one in progress.
+            MembershipChange::LeaveJoint => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+        };
+        let changed = timeout(
+            CHANGE_TIMEOUT,
+            self.openraft.change_membership(members, retain),
+        )
+        .await;
+        match changed {
+            Err(_) => Err(change_failed(format!(
+                "not committed within {CHANGE_TIMEOUT:?}"
+            ))),
+            Ok(changed) => changed.map(drop).map_err(to_change_error),
+        }
+    }
+
+    pub(crate) async fn step_down(&self) -> bool {
+        if !self.status.borrow().is_leader() {
+            return true;
+        }
+        let contacts = self.contacts();
+        let status = Arc::clone(&self.status.borrow());
+        let voters = status.servers.iter().filter(|server| server.voter);
+        // Choose the most up-to-date voter that is responding.
+        let others = voters.filter_map(|server| {
+            let contact = contacts.get(&server.id).filter(|it| it.responsive)?;
+            Some((contact.matched?, server.id))
+        });
+        let Some((_, successor)) = others.max() else {
+            return false;
+        };
+        let requested = self.openraft.trigger().transfer_leader(successor).await;
+        if requested.is_err() {
+            return true;
+        }
+        let mut status = self.status.subscribe();
+        let moved = status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.id));
+        matches!(timeout(STEP_DOWN_TIMEOUT, moved).await, Ok(Ok(_)))
+    }
+}
+
+fn too_many_servers() -> ChangeError {
+    change_failed(format!("a cluster has at most {MAX_SERVERS} servers"))
+}
+
+fn change_failed(error: impl std::fmt::Display) -> ChangeError {
+    ChangeError::Failed(error.to_string())
+}
+
+fn to_change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeError {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_),
+        )) => ChangeError::InProgress,
+        error => change_failed(error),
+    }
+}

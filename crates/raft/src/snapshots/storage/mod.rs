@@ -1,0 +1,324 @@
+//! Stores the two latest snapshots, either in memory or in `snapshots/` in the data directory as
+//! `<term>-<index>.snapshot`.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use herald_store::State;
+
+use super::{PartialSnapshot, ReceiveSlot, Sink, SnapshotError, SnapshotImage, TempFile, remove};
+use crate::lock;
+use crate::log_store::free_space;
+use crate::types::SnapshotMeta;
+
+const SNAPSHOT_EXTENSION: &str = "snapshot";
+const PARTIAL_EXTENSION: &str = "partial";
+/// If the latest snapshot is corrupt, the previous one and a longer part of the log can replace it.
+const RETAINED_SNAPSHOTS: usize = 2;
+/// Disk space that a snapshot must leave free for the log.
+const LOG_RESERVE_BYTES: u64 = 16 << 20;
+/// Maximum size of a snapshot received to disk.
+const MAX_DISK_BYTES: u64 = 4 << 30;
+/// Maximum size of a snapshot received into memory.
+const MAX_MEMORY_BYTES: u64 = 1 << 30;
+
+/// Failure to open the snapshot directory.
+#[derive(Debug, thiserror::Error)]
+#[error("snapshots in {directory}: {source}")]
+pub(crate) struct SnapshotStoreError {
+    directory: String,
+    source: io::Error,
+}
+
+/// A server's snapshots. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct SnapshotStore(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    directory: Option<PathBuf>,
+    /// The slot of the snapshot being received, if any.
+    receiving: Mutex<Weak<ReceiveSlot>>,
+    next_temp_number: AtomicU64,
+    files: Mutex<Files>,
+    /// The snapshot that was verified ahead of its installation, cached so that it is not read
+    /// twice.
+    verified: Mutex<Option<LoadedSnapshot>>,
+}
+
+#[derive(Debug, Default)]
+struct Files {
+    /// From oldest to newest.
+    images: Vec<(SnapshotMeta, SnapshotImage)>,
+    /// Replaced, but possibly still being sent.
+    replaced: Vec<Arc<PathBuf>>,
+}
+
+/// A snapshot that has been read completely.
+#[derive(Debug)]
+pub(crate) struct LoadedSnapshot {
+    /// Its last log id and membership.
+    pub(crate) meta: SnapshotMeta,
+    /// Its state.
+    pub(crate) state: State,
+}
+
+impl SnapshotStore {
+    /// Opens the snapshot directory, or an in-memory store for `None`. Removes unfinished files and
+    /// loads the latest valid snapshot. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`SnapshotStoreError`]. A corrupt snapshot is not an error: it is logged and skipped.
+    pub(crate) fn open(
+        directory: Option<&Path>,
+    ) -> Result<(Self, Option<LoadedSnapshot>), SnapshotStoreError> {
+        let directory = directory.map(|directory| directory.join("snapshots"));
+        let found = match &directory {
+            None => Vec::new(),
+            Some(directory) => list_snapshots(directory).map_err(|source| SnapshotStoreError {
+                directory: directory.display().to_string(),
+                source,
+            })?,
+        };
+        let mut files = Files::default();
+        let mut newest = None;
+        for path in found {
+            let image = SnapshotImage::Disk(Arc::new(path.clone()));
+            if files.images.len() == RETAINED_SNAPSHOTS {
+                remove(&path);
+                continue;
+            }
+            // Loading a state takes seconds and memory for a whole catalog, so load only the
+            // latest.
+            let read = if newest.is_some() {
+                image.read_header().map(|meta| (meta, None))
+            } else {
+                image.read().map(|(meta, state)| (meta, Some(state)))
+            };
+            match read {
+                Ok((meta, state)) => {
+                    files.images.insert(0, (meta.clone(), image));
+                    newest = newest.or_else(|| state.map(|state| LoadedSnapshot { meta, state }));
+                }
+                Err(error) => tracing::error!(
+                    "snapshot {} is passed over, an older one and the log take its place: {error}",
+                    path.display()
+                ),
+            }
+        }
+        let store = Self(Arc::new(Shared {
+            directory,
+            files: Mutex::new(files),
+            ..Shared::default()
+        }));
+        Ok((store, newest))
+    }
+
+    /// Checks that the disk has space for a snapshot as large as the latest one, plus a reserve for
+    /// the log. Succeeds if the free space is unknown.
+    ///
+    /// # Errors
+    /// There is not enough space. The kind is that of a full disk.
+    pub(crate) fn ensure_disk_space(&self) -> io::Result<()> {
+        let (Some(directory), Some((_, newest))) = (&self.0.directory, self.latest()) else {
+            return Ok(());
+        };
+        // If that file has been removed, a new snapshot is needed all the more.
+        let needed = newest.size().unwrap_or(0) + LOG_RESERVE_BYTES;
+        let Ok(free) = free_space(directory) else {
+            return Ok(());
+        };
+        if free >= needed {
+            return Ok(());
+        }
+        let text = format!(
+            "{} MiB are free, and {} are needed",
+            free >> 20,
+            needed >> 20
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, text))
+    }
+
+    /// Starts writing a local snapshot.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub(crate) fn begin_write(&self) -> io::Result<PartialSnapshot> {
+        self.create_partial(None, u64::MAX)
+    }
+
+    /// Starts receiving a snapshot from another server. One from the leader preempts an unfinished
+    /// transfer.
+    ///
+    /// # Errors
+    /// The file cannot be created, or another snapshot is being received.
+    pub(crate) fn begin_receive(&self, from_leader: bool) -> io::Result<PartialSnapshot> {
+        let mut receiving = lock(&self.0.receiving);
+        if let Some(other) = receiving.upgrade() {
+            if !from_leader {
+                return Err(io::Error::other("a snapshot is being received already"));
+            }
+            other.preempted.store(true, Ordering::Relaxed);
+        }
+        let slot = Arc::<ReceiveSlot>::default();
+        *receiving = Arc::downgrade(&slot);
+        drop(receiving);
+        let max_bytes = match &self.0.directory {
+            Some(_) => MAX_DISK_BYTES,
+            None => MAX_MEMORY_BYTES,
+        };
+        self.create_partial(Some(slot), max_bytes)
+    }
+
+    fn create_partial(
+        &self,
+        slot: Option<Arc<ReceiveSlot>>,
+        max_bytes: u64,
+    ) -> io::Result<PartialSnapshot> {
+        let sink = match &self.0.directory {
+            None => Sink::Memory(Vec::new()),
+            Some(directory) => {
+                fs::create_dir_all(directory)?;
+                let number = self.0.next_temp_number.fetch_add(1, Ordering::Relaxed);
+                let path = directory.join(format!("{number}.{PARTIAL_EXTENSION}"));
+                Sink::Disk(TempFile::create(path)?)
+            }
+        };
+        Ok(PartialSnapshot {
+            sink,
+            written: 0,
+            max_bytes,
+            slot,
+        })
+    }
+
+    /// Reads and verifies a snapshot ahead of its installation, and caches the result until then.
+    /// Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`SnapshotError`]: the snapshot is corrupt, from a newer release, or does not match `meta`.
+    pub(crate) fn verify(
+        &self,
+        meta: &SnapshotMeta,
+        image: &SnapshotImage,
+    ) -> Result<(), SnapshotError> {
+        let (found, state) = image.read()?;
+        let last = meta.last_log_id.map_or(0, |last| last.index);
+        if found != *meta || state.applied().0 > last {
+            return Err(SnapshotError::Mismatch);
+        }
+        *lock(&self.0.verified) = Some(LoadedSnapshot { meta: found, state });
+        Ok(())
+    }
+
+    /// Takes the snapshot cached by [`SnapshotStore::verify`], if it matches `meta`.
+    pub(crate) fn take_verified(&self, meta: &SnapshotMeta) -> Option<LoadedSnapshot> {
+        let verified = lock(&self.0.verified).take();
+        verified.filter(|verified| verified.meta == *meta)
+    }
+
+    /// Drops the cached snapshot, whether or not it was installed.
+    pub(crate) fn clear_verified(&self) {
+        *lock(&self.0.verified) = None;
+    }
+
+    /// Stores a complete snapshot as the latest, under its final name. Blocks on the disk.
+    ///
+    /// # Errors
+    /// The disk is full or failed, and the snapshot is not stored. Safe to retry with the same
+    /// image.
+    pub(crate) fn persist(
+        &self,
+        meta: &SnapshotMeta,
+        image: SnapshotImage,
+    ) -> io::Result<SnapshotImage> {
+        let image = match (image, &self.0.directory) {
+            (SnapshotImage::Disk(path), Some(directory)) => {
+                let final_path = directory.join(file_name(meta));
+                match fs::rename(path.as_path(), &final_path) {
+                    // An earlier attempt has already renamed it.
+                    Err(error)
+                        if error.kind() == io::ErrorKind::NotFound && final_path.exists() => {}
+                    renamed => renamed?,
+                }
+                File::open(directory)?.sync_all()?;
+                SnapshotImage::Disk(Arc::new(final_path))
+            }
+            (image, _) => image,
+        };
+        lock(&self.0.files).add(meta.clone(), image.clone());
+        Ok(image)
+    }
+
+    /// Removes a snapshot that was not persisted.
+    pub(crate) fn discard(image: &SnapshotImage) {
+        if let SnapshotImage::Disk(path) = image
+            && path.extension().is_some_and(|end| end == PARTIAL_EXTENSION)
+            && path.exists()
+        {
+            remove(path);
+        }
+    }
+
+    /// Returns the latest snapshot.
+    pub(crate) fn latest(&self) -> Option<(SnapshotMeta, SnapshotImage)> {
+        lock(&self.0.files).images.last().cloned()
+    }
+}
+
+impl Files {
+    fn add(&mut self, meta: SnapshotMeta, image: SnapshotImage) {
+        // A snapshot at the same log id has replaced the other's file.
+        self.images
+            .retain(|(other, _)| other.last_log_id != meta.last_log_id);
+        self.images.push((meta, image));
+        while self.images.len() > RETAINED_SNAPSHOTS {
+            if let (_, SnapshotImage::Disk(path)) = self.images.remove(0) {
+                self.replaced.push(path);
+            }
+        }
+        // Remove a replaced file only once no sender holds it.
+        self.replaced.retain(|path| {
+            let used = Arc::strong_count(path) > 1;
+            if !used {
+                remove(path);
+            }
+            used
+        });
+    }
+}
+
+fn file_name(meta: &SnapshotMeta) -> String {
+    let id = meta.last_log_id;
+    let (term, index) = id.map_or((0, 0), |id| (id.leader_id.term, id.index));
+    format!("{term}-{index}.{SNAPSHOT_EXTENSION}")
+}
+
+/// Parses the index and term, in that order, from a snapshot's file name.
+fn parse_file_name(path: &Path) -> Option<(u64, u64)> {
+    let name = path.file_stem()?.to_str()?;
+    let (term, index) = name.split_once('-')?;
+    (path.extension()? == SNAPSHOT_EXTENSION).then_some((index.parse().ok()?, term.parse().ok()?))
+}
+
+/// Removes unfinished files from `directory`, and returns its snapshots, newest first.
+fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::create_dir_all(directory)?;
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        match parse_file_name(&path) {
+            Some(position) => found.push((position, path)),
+            None if path.extension().is_some_and(|end| end == PARTIAL_EXTENSION) => remove(&path),
+            None => {}
+        }
+    }
+    found.sort_by(|one, other| other.cmp(one));
+    Ok(found.into_iter().map(|(_, path)| path).collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,120 @@
+//! Tracks the bytes applied, and at which log indexes. Snapshots and log retention go by bytes as
+//! well as by entries, since one entry can be several megabytes.
+
+use std::collections::VecDeque;
+
+use herald_types::Index;
+
+/// Bytes of commands that trigger the next snapshot, which is also the most that the log retains
+/// after one.
+const COMPACTION_BYTES: u64 = 64 << 20;
+
+/// The bytes applied since this server started.
+#[derive(Debug)]
+pub(crate) struct AppliedBytes {
+    /// The snapshot and retention threshold in bytes. `step` is the distance between two marks.
+    threshold: u64,
+    step: u64,
+    total: u64,
+    /// The total when the last snapshot was taken.
+    at_snapshot: u64,
+    /// One mark per step, oldest first: a log index and the total bytes up to it.
+    marks: VecDeque<(Index, u64)>,
+}
+
+impl Default for AppliedBytes {
+    fn default() -> Self {
+        Self::new(COMPACTION_BYTES)
+    }
+}
+
+impl AppliedBytes {
+    fn new(threshold: u64) -> Self {
+        Self {
+            threshold,
+            step: threshold / 8,
+            total: 0,
+            at_snapshot: 0,
+            marks: VecDeque::new(),
+        }
+    }
+
+    /// Records bytes applied up to `index`. Returns whether it is time to check for compaction.
+    pub(super) fn add(&mut self, index: Index, bytes: u64) -> bool {
+        self.total += bytes;
+        let marked = self.marks.back().map_or(0, |(_, total)| *total);
+        if self.total < marked + self.step {
+            return false;
+        }
+        self.marks.push_back((index, self.total));
+        // Keep the newest mark that has at least the threshold after it.
+        while let Some((_, second)) = self.marks.get(1)
+            && self.total - second >= self.threshold
+        {
+            self.marks.pop_front();
+        }
+        true
+    }
+
+    /// Records that a snapshot covers everything applied so far.
+    pub(super) fn begin_snapshot(&mut self) {
+        self.at_snapshot = self.total;
+    }
+
+    /// Returns whether enough has been applied for another snapshot.
+    pub(crate) fn is_snapshot_due(&self) -> bool {
+        self.total - self.at_snapshot >= self.threshold
+    }
+
+    /// Returns the index up to which the log can be purged while retaining enough for briefly
+    /// absent servers.
+    pub(crate) fn purge_index(&self) -> Option<Index> {
+        let (index, total) = self.marks.front()?;
+        (self.total - total >= self.threshold).then_some(*index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_is_due_from_the_threshold_until_it_is_taken() {
+        let mut volume = AppliedBytes::new(800);
+        for index in 1..=7 {
+            assert!(volume.add(Index(index), 100));
+            assert!(!volume.is_snapshot_due());
+        }
+        assert!(!volume.add(Index(8), 99));
+        assert!(volume.add(Index(9), 1) && volume.is_snapshot_due());
+        assert!(volume.add(Index(10), 100) && volume.is_snapshot_due());
+        volume.begin_snapshot();
+        assert!(!volume.is_snapshot_due());
+        assert!(volume.add(Index(11), 800) && volume.is_snapshot_due());
+    }
+
+    #[test]
+    fn retention_is_bounded_by_bytes() {
+        let mut volume = AppliedBytes::new(800);
+        for index in 1..=8 {
+            volume.add(Index(index), 100);
+            assert_eq!(volume.purge_index(), None);
+        }
+        for index in 9..=1_000 {
+            volume.add(Index(index), 100);
+            assert_eq!(volume.purge_index(), Some(Index(index - 8)));
+            assert!(volume.marks.len() <= 9);
+        }
+        // One entry larger than the whole threshold.
+        volume.add(Index(1_001), 5_000);
+        assert_eq!(volume.purge_index(), Some(Index(1_000)));
+    }
+
+    #[test]
+    fn many_small_entries_share_a_mark() {
+        let mut volume = AppliedBytes::new(800);
+        let checks = (1..=1_000).filter(|index| volume.add(Index(*index), 1));
+        assert_eq!(checks.count(), 10);
+        assert_eq!(volume.purge_index(), Some(Index(200)));
+    }
+}

@@ -1,0 +1,204 @@
+//! Tests of rejected connections and resource limits.
+
+use std::sync::atomic::Ordering;
+
+use super::*;
+
+/// Returns how many connections were rejected for `reason`.
+fn rejected_count(listener: &TestListener, reason: RejectReason) -> u64 {
+    listener.metrics.rejected.with([reason.into()]).get()
+}
+
+#[tokio::test]
+async fn unsupported_protocols_are_closed_and_counted() {
+    let listener = TestListener::start(config());
+    for (first, reason) in [
+        (protocol::CONSUL_RAFT, RejectReason::ForeignRaft),
+        (0x02, RejectReason::Octet),
+        (protocol::TLS, RejectReason::Tls),
+        (0x06, RejectReason::Octet),
+        (0x07, RejectReason::Octet),
+        (protocol::SUBSCRIBE, RejectReason::Subscribe),
+        (0x16, RejectReason::Octet),
+        // This listener has no Raft handler.
+        (protocol::RAFT, RejectReason::Octet),
+        (0xff, RejectReason::Octet),
+    ] {
+        let before = rejected_count(&listener, reason);
+        let mut stream = listener.connect(&[first]).await;
+        assert_eq!(read_until_closed(&mut stream).await, b"");
+        assert_eq!(rejected_count(&listener, reason), before + 1, "{first}");
+    }
+    let mut tls_only = config();
+    tls_only.tls_only = true;
+    let listener = TestListener::start(tls_only);
+    for first in [protocol::RPC, protocol::MUX, protocol::SNAPSHOT] {
+        let mut stream = listener.connect(&[first]).await;
+        assert_eq!(read_until_closed(&mut stream).await, b"");
+    }
+    assert_eq!(rejected_count(&listener, RejectReason::Plain), 3);
+}
+
+#[tokio::test]
+async fn per_client_connection_limit_is_enforced_and_reloadable() {
+    let mut few = config();
+    few.max_conns_per_client = 2;
+    let listener = TestListener::start(few);
+    let mut open = Vec::new();
+    for _ in 0..2 {
+        let mut stream = listener.connect(&[protocol::RPC]).await;
+        let echo = request(1, "Test.Echo", b"\x05");
+        stream.write_all(&echo).await.unwrap();
+        read_bytes(&mut stream, 1).await;
+        open.push(stream);
+    }
+    let mut excess = TcpStream::connect(listener.address).await.unwrap();
+    assert_eq!(read_until_closed(&mut excess).await, b"");
+    assert_eq!(
+        rejected_count(&listener, RejectReason::ClientConnections),
+        1
+    );
+    listener.max_conns_per_client.store(3, Ordering::Relaxed);
+    listener.assert_responsive().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_without_protocol_byte_times_out() {
+    let listener = TestListener::start(config());
+    let started = herald_base::clock::now();
+    let mut silent = listener.duplex(b"").await;
+    assert_eq!(read_until_closed(&mut silent).await, b"");
+    assert_eq!(started.elapsed().as_secs(), 5);
+    assert_eq!(rejected_count(&listener, RejectReason::Silent), 1);
+    drop(listener.duplex(b"").await);
+    // After the protocol byte, a connection may stay idle indefinitely.
+    let mut stream = listener.duplex(&[protocol::RPC]).await;
+    tokio::time::sleep(Duration::from_secs(100_000)).await;
+    stream
+        .write_all(&request(1, "Test.Echo", b"\x05"))
+        .await
+        .unwrap();
+    let expected = response(1, "Test.Echo", "", b"\x05");
+    assert_eq!(read_bytes(&mut stream, expected.len()).await, expected);
+    assert_eq!(rejected_count(&listener, RejectReason::Gone), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn partial_request_times_out() {
+    let listener = TestListener::start(config());
+    let call = request(1, "Test.Echo", b"\x92\x01\x02");
+    for cut in 1..call.len() {
+        let started = herald_base::clock::now();
+        let mut stream = listener.duplex(&[protocol::RPC]).await;
+        stream.write_all(&call[..cut]).await.unwrap();
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).await.unwrap();
+        assert_eq!((started.elapsed().as_secs(), bytes), (60, vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_response_closes_its_stream() {
+    let listener = TestListener::start(config());
+    let mut stream = listener.duplex(&[protocol::RPC]).await;
+    let call = request(1, "Test.Large", b"\x05");
+    stream.write_all(&call).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes).await.unwrap();
+    assert_eq!(bytes.len(), 1 << 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_on_half_closed_connection_runs_until_timeout() {
+    let mut listener = TestListener::start(config());
+    let mut stream = listener.duplex(&[protocol::RPC]).await;
+    let started = herald_base::clock::now();
+    let call = request(1, "Test.Park", b"\x80");
+    stream.write_all(&call).await.unwrap();
+    stream.shutdown().await.unwrap();
+    listener
+        .parked
+        .wait_for(|parked| *parked == 1)
+        .await
+        .unwrap();
+    listener
+        .parked
+        .wait_for(|parked| *parked == 0)
+        .await
+        .unwrap();
+    assert_eq!(started.elapsed().as_secs(), 60);
+}
+
+#[tokio::test]
+async fn responses_over_the_per_peer_quota_become_errors() {
+    let listener = TestListener::start(config());
+    let mut plain = listener.connect(&[protocol::RPC]).await;
+    // These are never read. A fourth would exceed 64 MiB.
+    let mut waiting = Vec::new();
+    for _ in 0..3 {
+        let mut stream = listener.connect(&[protocol::RPC]).await;
+        let call = request(1, "Test.Large", b"\x10");
+        stream.write_all(&call).await.unwrap();
+        read_bytes(&mut stream, 1).await;
+        waiting.push(stream);
+    }
+    plain
+        .write_all(&request(2, "Test.Large", b"\x10"))
+        .await
+        .unwrap();
+    let error = "rpc: too many large answers wait to be taken, try again";
+    let expected = response(2, "Test.Large", error, b"\x80");
+    assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
+    assert_eq!(listener.metrics.responses_rejected.get(), 1);
+    // The connection stays open and serves other calls.
+    plain
+        .write_all(&request(3, "Test.Echo", b"\x05"))
+        .await
+        .unwrap();
+    let expected = response(3, "Test.Echo", "", b"\x05");
+    assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
+}
+
+#[tokio::test]
+async fn one_peer_cannot_take_all_request_memory() {
+    let shares = MemoryBudget::per_peer(1 << 20, 1 << 19);
+    let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|it| shares.for_address(it.into()));
+    let held = first.try_reserve(128).unwrap();
+    assert!(first.try_reserve(1).is_none());
+    assert!(second.try_reserve(128).is_some());
+    drop(held);
+    assert!(first.try_reserve(128).is_some());
+}
+
+#[tokio::test]
+async fn stream_over_the_per_peer_limit_is_reset() {
+    let mut listener = TestListener::start(config());
+    Arc::get_mut(&mut listener.server).unwrap().streams = QuotaPool::new(3, 1);
+    let park = request(1, "Test.Park", b"\x80");
+    let mut first = listener.duplex(&[protocol::MUX]).await;
+    first.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
+    listener.wait_for_parked(1).await;
+    let mut second = listener.duplex(&[protocol::MUX]).await;
+    second.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
+    assert_eq!(next_frame(&mut second).await, (1, RST, 1, vec![]));
+    assert_eq!(listener.metrics.streams_rejected.get(), 1);
+    assert_eq!(listener.metrics.streams.get(), 1);
+    // Closing the first stream frees its permit.
+    first.write_all(&frame(1, RST, 1, b"")).await.unwrap();
+    listener.wait_for_parked(0).await;
+    let echo = request(2, "Test.Echo", b"\x05");
+    let mut sequence = 1;
+    let answer = loop {
+        // The permit is released shortly after the call ends.
+        sequence += 2;
+        let call = frame(0, SYN, sequence, &echo);
+        second.write_all(&call).await.unwrap();
+        let answer = next_frame(&mut second).await;
+        if answer.0 == 0 {
+            break answer;
+        }
+    };
+    let expected = response(2, "Test.Echo", "", b"\x05");
+    assert_eq!(answer, (0, 0, sequence, expected));
+}

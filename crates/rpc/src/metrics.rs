@@ -1,0 +1,57 @@
+//! Metrics for the server port (8300).
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_base::metrics::metrics;
+
+/// Why a connection was closed without being served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum RejectReason {
+    /// The limit on all connections was reached.
+    Connections,
+    /// The limit on connections from this address was reached.
+    ClientConnections,
+    /// The protocol byte or the TLS handshake timed out.
+    Silent,
+    /// The peer disconnected before sending the protocol byte.
+    Gone,
+    /// TLS failed, or none is configured.
+    Tls,
+    /// The connection is plaintext, but TLS is required.
+    Plain,
+    /// Consul's own Raft protocol.
+    ForeignRaft,
+    /// A streaming subscription from a newer agent.
+    Subscribe,
+    /// No handler serves this protocol byte.
+    Octet,
+    /// The protocol is for servers only, and the certificate is not a server's.
+    Role,
+}
+
+metrics! {
+    /// Metrics for inbound connections and calls.
+    pub(super) struct RpcMetrics {
+        pub(super) open: Gauge = "rpc_connections", "Open connections";
+        pub(super) streams: Gauge = "rpc_streams", "Open streams of sessions";
+        pub(super) streams_rejected: Counter = "rpc_streams_refused",
+            "Streams reset because there were too many";
+        pub(super) calls: Counter = "rpc_calls", "Calls answered";
+        pub(super) failures: Counter = "rpc_calls_failed", "Calls answered with an error";
+        pub(super) abandoned: Counter = "rpc_calls_abandoned",
+            "Calls whose caller disconnected before the response";
+        pub(super) streams_overflowed: Counter = "rpc_streams_overflowed",
+            "Streams reset because their session had too many unread bytes";
+        pub(super) responses_rejected: Counter = "rpc_answers_refused",
+            "Responses replaced by an error because too many were waiting to be sent";
+        pub(super) accept_failures: Counter = "rpc_accept_failures",
+            "Failed attempts to accept a connection";
+        pub(super) accepted: Counter[kind] = "rpc_connections_accepted",
+            "Accepted connections, by protocol";
+        pub(super) rejected: Counter[reason] = "rpc_connections_refused",
+            "Rejected connections, by reason";
+        pub(super) muxes: Counter[reason] = "rpc_sessions_ended", "Sessions that ended, by reason";
+    }
+}

@@ -1,0 +1,474 @@
+//! The state of one stream: its windows, its buffers, and the phase of each half.
+//!
+//! **Invariant**: unread bytes, bytes that the peer may still send, and bytes read but not yet
+//! granted back add up to one window.
+
+use std::io;
+use std::task::{Context, Poll, Waker};
+
+use tokio::io::ReadBuf;
+use tokio_util::sync::CancellationToken;
+
+use super::WINDOW;
+use super::buffer::{ByteCounter, ByteQueue};
+use super::frame::{Flags, Header, Kind, Violation};
+use super::wake_list::WakeList;
+
+/// Maximum unsent bytes per stream. Further writes wait.
+const MAX_UNSENT_BYTES: usize = 65_536;
+/// Maximum unsent bytes per stream once the whole mux has [`CONGESTION_THRESHOLD_BYTES`] unsent.
+const MAX_UNSENT_BYTES_CONGESTED: usize = 4_096;
+/// Unsent bytes across a mux at which the lower per-stream limit takes effect.
+const CONGESTION_THRESHOLD_BYTES: usize = 2 << 20;
+/// Maximum payload of a frame, so that streams are interleaved fairly.
+const MAX_FRAME_BYTES: usize = 16_384;
+
+/// Progress of a stream's opening handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OpenPhase {
+    /// We opened the stream and have not sent SYN yet.
+    SynPending,
+    /// The peer opened the stream and we have not sent ACK yet.
+    AckPending,
+    /// Both sides know the stream.
+    Established,
+}
+
+/// The state of our sending half.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SendPhase {
+    Open,
+    /// FIN will be sent after the remaining data.
+    Finishing,
+    Finished,
+}
+
+/// Whether the stream has been reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reset {
+    No,
+    /// Reset locally. RST has not been sent yet.
+    Pending,
+    Done,
+}
+
+/// What to do with a stream whose handle was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReleaseAction {
+    /// Remove it. Nothing remains to be sent.
+    Remove,
+    /// Send RST to the peer.
+    Reset,
+    /// Wait for the peer's FIN. We have sent ours, and the peer may still be reading.
+    Linger,
+}
+
+/// Byte counts across all streams of a mux.
+#[derive(Clone, Debug, Default)]
+pub(super) struct BufferTotals {
+    /// Unread octets.
+    pub(super) received: ByteCounter,
+    /// Octets to send.
+    pub(super) unsent: ByteCounter,
+}
+
+/// The state of one stream.
+#[derive(Debug)]
+pub(super) struct StreamState {
+    /// Unread octets.
+    received: ByteQueue,
+    /// Octets to send.
+    unsent: ByteQueue,
+    /// Bytes that the peer may still send.
+    recv_window: u32,
+    /// Bytes read but not yet granted back in a window update.
+    consumed: u32,
+    /// Bytes that we may still send.
+    send_window: u32,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+    /// Cancelled when the stream becomes unusable. Created on demand.
+    broken: Option<CancellationToken>,
+    opening: OpenPhase,
+    sending: SendPhase,
+    reset: Reset,
+    /// The peer has sent FIN.
+    peer_finished: bool,
+    /// A handle to the stream still exists.
+    pub(super) has_handle: bool,
+    /// The stream is in the mux's send queue.
+    pub(super) queued: bool,
+}
+
+impl StreamState {
+    pub(super) fn new(opening: OpenPhase, totals: &BufferTotals) -> Self {
+        Self {
+            received: ByteQueue::new(totals.received.clone()),
+            unsent: ByteQueue::new(totals.unsent.clone()),
+            recv_window: WINDOW,
+            consumed: 0,
+            send_window: WINDOW,
+            reader: None,
+            writer: None,
+            broken: None,
+            opening,
+            sending: SendPhase::Open,
+            reset: Reset::No,
+            peer_finished: false,
+            has_handle: true,
+            queued: false,
+        }
+    }
+
+    /// Returns whether the handle was dropped and the stream only awaits the peer's FIN.
+    pub(super) fn is_lingering(&self) -> bool {
+        !self.has_handle && self.reset == Reset::No
+    }
+
+    /// Returns whether there is a frame to send.
+    pub(super) fn has_output(&self) -> bool {
+        match self.reset {
+            Reset::Pending => true,
+            Reset::Done => false,
+            Reset::No => {
+                self.opening == OpenPhase::AckPending
+                    || self.needs_window_update()
+                    || (!self.unsent.is_empty() && self.send_window > 0)
+                    || (self.unsent.is_empty() && self.sending == SendPhase::Finishing)
+            }
+        }
+    }
+
+    /// Returns whether enough has been read to send a window update.
+    fn needs_window_update(&self) -> bool {
+        self.has_handle && self.consumed >= WINDOW / 2 && !self.peer_finished
+    }
+
+    /// Resets the stream and frees its buffers.
+    fn abort(&mut self, reset: Reset, wakes: &mut WakeList) {
+        self.reset = reset;
+        self.received.clear();
+        self.unsent.clear();
+        self.wake_all(wakes);
+    }
+
+    fn wake_all(&mut self, wakes: &mut WakeList) {
+        wakes.wake(&mut self.reader);
+        wakes.wake(&mut self.writer);
+        wakes.cancel(&mut self.broken);
+    }
+}
+
+/// Handling of the peer's frames.
+impl StreamState {
+    /// Handles the header of a data frame of `length` bytes. Returns whether to accept the payload.
+    ///
+    /// # Errors
+    /// The frame exceeds the receive window.
+    pub(super) fn on_data_header(
+        &mut self,
+        length: u32,
+        wakes: &mut WakeList,
+    ) -> Result<bool, Violation> {
+        if length == 0 || self.reset != Reset::No {
+            return Ok(false);
+        }
+        // Data after FIN resets only this stream, not the mux.
+        if self.peer_finished {
+            self.abort(Reset::Pending, wakes);
+            return Ok(false);
+        }
+        let left = self.recv_window.checked_sub(length);
+        self.recv_window = left.ok_or(Violation("octets beyond the window"))?;
+        if !self.has_handle && self.recv_window == 0 {
+            // With no reader, the window would never reopen and the peer would block forever.
+            self.abort(Reset::Pending, wakes);
+        }
+        Ok(self.reset == Reset::No)
+    }
+
+    /// Buffers payload bytes. If that would exceed the mux's limit on unread bytes, resets the
+    /// stream instead and returns `false`.
+    pub(super) fn deliver(
+        &mut self,
+        bytes: &[u8],
+        max_unread: usize,
+        wakes: &mut WakeList,
+    ) -> bool {
+        if !self.has_handle || self.reset != Reset::No {
+            return true;
+        }
+        if self.received.total_len().saturating_add(bytes.len()) > max_unread {
+            self.abort(Reset::Pending, wakes);
+            return false;
+        }
+        self.received.push(bytes);
+        wakes.wake(&mut self.reader);
+        true
+    }
+
+    /// Handles a window update of `delta` bytes.
+    pub(super) fn on_window_update(&mut self, delta: u32, wakes: &mut WakeList) {
+        match self.send_window.checked_add(delta) {
+            Some(window) => self.send_window = window,
+            None if self.reset == Reset::No => self.abort(Reset::Pending, wakes),
+            None => {}
+        }
+    }
+
+    /// Handles the peer's FIN. Returns whether the stream can be removed.
+    pub(super) fn on_fin(&mut self, wakes: &mut WakeList) -> bool {
+        self.peer_finished = true;
+        wakes.wake(&mut self.reader);
+        !self.has_handle && self.sending == SendPhase::Finished && self.reset != Reset::Pending
+    }
+
+    /// Handles the peer's RST. Returns whether the stream can be removed.
+    pub(super) fn on_reset(&mut self, wakes: &mut WakeList) -> bool {
+        self.abort(Reset::Done, wakes);
+        !self.has_handle
+    }
+
+    /// Handles the closing of the mux. Data already received can still be read.
+    pub(super) fn on_mux_closed(&mut self, wakes: &mut WakeList) {
+        self.unsent.clear();
+        self.wake_all(wakes);
+    }
+}
+
+/// Operations of the stream's handle.
+impl StreamState {
+    /// Reads into `buf`, waiting while no data is available.
+    pub(super) fn poll_read(
+        &mut self,
+        cx: &Context<'_>,
+        buf: &mut ReadBuf<'_>,
+        mux_closed: bool,
+    ) -> Poll<io::Result<()>> {
+        if self.reset != Reset::No {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        if !self.received.is_empty() {
+            let taken = self
+                .received
+                .take(buf.remaining(), |part| buf.put_slice(part));
+            // At most one window has been received since the last update, so this fits.
+            let taken = u32::try_from(taken).unwrap_or(WINDOW);
+            self.consumed = self.consumed.saturating_add(taken);
+            return Poll::Ready(Ok(()));
+        }
+        if self.peer_finished {
+            return Poll::Ready(Ok(()));
+        }
+        if mux_closed {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "EOF")));
+        }
+        register_waker(&mut self.reader, cx);
+        Poll::Pending
+    }
+
+    /// Buffers bytes for sending, waiting while the buffer is full.
+    pub(super) fn poll_write(
+        &mut self,
+        cx: &Context<'_>,
+        bytes: &[u8],
+        mux_closed: bool,
+    ) -> Poll<io::Result<usize>> {
+        self.check_writable(mux_closed)?;
+        let max_unsent = if self.unsent.total_len() < CONGESTION_THRESHOLD_BYTES {
+            MAX_UNSENT_BYTES
+        } else {
+            // Never zero, so that each stream can continue once its own bytes are sent.
+            MAX_UNSENT_BYTES_CONGESTED
+        };
+        let capacity = max_unsent.saturating_sub(self.unsent.len());
+        if capacity == 0 && !bytes.is_empty() {
+            register_waker(&mut self.writer, cx);
+            return Poll::Pending;
+        }
+        let taken = bytes.get(..capacity.min(bytes.len())).unwrap_or_default();
+        self.unsent.push(taken);
+        Poll::Ready(Ok(taken.len()))
+    }
+
+    fn check_writable(&self, mux_closed: bool) -> io::Result<()> {
+        if self.reset != Reset::No {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        if mux_closed {
+            return Err(io::Error::new(
+                io::ErrorKind::BrokenPipe,
+                "session shutdown",
+            ));
+        }
+        if self.sending != SendPhase::Open {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        Ok(())
+    }
+
+    /// Waits until all buffered bytes have been handed to the connection.
+    pub(super) fn poll_flush(
+        &mut self,
+        cx: &Context<'_>,
+        mux_closed: bool,
+    ) -> Poll<io::Result<()>> {
+        if self.sending == SendPhase::Finished {
+            return Poll::Ready(Ok(()));
+        }
+        if self.reset != Reset::No || mux_closed {
+            return Poll::Ready(self.check_writable(mux_closed));
+        }
+        if self.unsent.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        register_waker(&mut self.writer, cx);
+        Poll::Pending
+    }
+
+    /// Closes our half, waiting until FIN has been handed to the connection.
+    pub(super) fn poll_shutdown(
+        &mut self,
+        cx: &Context<'_>,
+        mux_closed: bool,
+    ) -> Poll<io::Result<()>> {
+        match self.sending {
+            SendPhase::Finished => return Poll::Ready(Ok(())),
+            SendPhase::Open => {
+                self.check_writable(mux_closed)?;
+                if self.opening == OpenPhase::SynPending && self.unsent.is_empty() {
+                    // The peer does not know this stream, and should not: Consul servers mishandle
+                    // streams that carry no data.
+                    self.sending = SendPhase::Finished;
+                    self.peer_finished = true;
+                    return Poll::Ready(Ok(()));
+                }
+                self.sending = SendPhase::Finishing;
+            }
+            SendPhase::Finishing if self.reset != Reset::No || mux_closed => {
+                let kind = io::ErrorKind::ConnectionReset;
+                return Poll::Ready(Err(kind.into()));
+            }
+            SendPhase::Finishing => {}
+        }
+        register_waker(&mut self.writer, cx);
+        Poll::Pending
+    }
+
+    /// Returns a token that is cancelled when the stream is reset or dropped, or its mux closes.
+    pub(super) fn broken(&mut self, mux_closed: bool) -> CancellationToken {
+        if mux_closed || self.reset != Reset::No {
+            let token = CancellationToken::new();
+            token.cancel();
+            return token;
+        }
+        self.broken.get_or_insert_default().clone()
+    }
+
+    /// Releases a stream whose handle was dropped.
+    pub(super) fn release(&mut self, wakes: &mut WakeList) -> ReleaseAction {
+        self.has_handle = false;
+        let finished = self.sending == SendPhase::Finished;
+        match self.reset {
+            Reset::Pending => return ReleaseAction::Reset,
+            Reset::Done => return ReleaseAction::Remove,
+            Reset::No => {}
+        }
+        self.wake_all(wakes);
+        if self.opening == OpenPhase::SynPending || (finished && self.peer_finished) {
+            return ReleaseAction::Remove;
+        }
+        if finished && self.recv_window > 0 {
+            // A reset could make the peer discard our last data before reading it.
+            self.received.clear();
+            return ReleaseAction::Linger;
+        }
+        self.abort(Reset::Pending, wakes);
+        ReleaseAction::Reset
+    }
+
+    /// Stops waiting for the peer's FIN and resets the stream.
+    pub(super) fn stop_lingering(&mut self, wakes: &mut WakeList) {
+        self.abort(Reset::Pending, wakes);
+    }
+}
+
+/// Frame output.
+impl StreamState {
+    /// Appends pending frames to `out`, with at most [`MAX_FRAME_BYTES`] bytes of payload. Returns
+    /// whether the stream can be removed.
+    pub(super) fn write_frames(
+        &mut self,
+        stream: u32,
+        out: &mut Vec<u8>,
+        wakes: &mut WakeList,
+    ) -> bool {
+        match self.reset {
+            Reset::Pending => {
+                self.reset = Reset::Done;
+                if self.opening != OpenPhase::SynPending {
+                    write_update(stream, Flags::RST, 0, out);
+                }
+                return !self.has_handle;
+            }
+            Reset::Done => return !self.has_handle,
+            Reset::No => {}
+        }
+        self.write_window_updates(stream, out);
+        self.write_data(stream, out, wakes);
+        if self.sending == SendPhase::Finishing && self.unsent.is_empty() {
+            self.sending = SendPhase::Finished;
+            write_update(stream, Flags::FIN, 0, out);
+            wakes.wake(&mut self.writer);
+        }
+        false
+    }
+
+    /// Appends a pending ACK and window update.
+    fn write_window_updates(&mut self, stream: u32, out: &mut Vec<u8>) {
+        if self.opening == OpenPhase::AckPending {
+            self.opening = OpenPhase::Established;
+            write_update(stream, Flags::ACK, 0, out);
+        }
+        if self.needs_window_update() {
+            let delta = std::mem::take(&mut self.consumed);
+            self.recv_window = self.recv_window.saturating_add(delta);
+            write_update(stream, Flags::NONE, delta, out);
+        }
+    }
+
+    fn write_data(&mut self, stream: u32, out: &mut Vec<u8>, wakes: &mut WakeList) {
+        let window = usize::try_from(self.send_window).unwrap_or(usize::MAX);
+        let bytes = self.unsent.len().min(window).min(MAX_FRAME_BYTES);
+        let Ok(length @ 1..) = u32::try_from(bytes) else {
+            return;
+        };
+        let flags = match self.opening {
+            OpenPhase::SynPending => Flags::SYN,
+            OpenPhase::AckPending | OpenPhase::Established => Flags::NONE,
+        };
+        Header::new(Kind::Data, flags, stream, length).write(out);
+        self.opening = OpenPhase::Established;
+        self.send_window = self.send_window.saturating_sub(length);
+        self.unsent.take(bytes, |part| out.extend_from_slice(part));
+        wakes.wake(&mut self.writer);
+    }
+
+    /// Returns the memory that the buffers use, in bytes.
+    #[cfg(test)]
+    pub(super) fn memory(&self) -> usize {
+        self.received.capacity() + self.unsent.capacity()
+    }
+}
+
+fn write_update(stream: u32, flags: Flags, length: u32, out: &mut Vec<u8>) {
+    Header::new(Kind::WindowUpdate, flags, stream, length).write(out);
+}
+
+/// Stores the waker of the current task.
+fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
+    match slot {
+        Some(waker) => waker.clone_from(cx.waker()),
+        None => *slot = Some(cx.waker().clone()),
+    }
+}

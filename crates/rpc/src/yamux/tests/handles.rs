@@ -1,0 +1,361 @@
+//! Tests of operations on stream handles, and the frames that the peer sees.
+
+use herald_base::clock;
+
+use super::*;
+use crate::yamux::{WINDOW, serve};
+
+#[tokio::test(start_paused = true)]
+async fn response_is_sent_after_the_peers_fin() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    mux.peer.send(&data(FIN, 1, b"request")).await;
+    let mut request = Vec::new();
+    stream.read_to_end(&mut request).await.unwrap();
+    assert_eq!(request, b"request");
+    stream.write_all(b"answer").await.unwrap();
+    stream.shutdown().await.unwrap();
+    let expected = [Frame::data(0, 1, b"answer"), Frame::bare(UPDATE, FIN, 1, 0)];
+    assert_eq!(mux.peer.frames().await, expected);
+    drop(stream);
+    // Both sides have sent FIN, so nothing more is sent or retained.
+    assert_eq!(mux.peer.frames().await, []);
+    assert_eq!(mux.streams(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_an_open_stream_resets_it() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    mux.peer.send(&data(0, 1, b"request")).await;
+    stream.read_u8().await.unwrap();
+    drop(stream);
+    assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
+    assert_eq!((mux.streams(), mux.memory() < 1_000), (0, true));
+    // Frames that were already in flight are ignored.
+    mux.peer.send(&data(0, 1, b"more")).await;
+    mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
+    assert_eq!(mux.peer.frames().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn half_closed_stream_lingers_until_the_peers_fin() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    stream.write_all(b"error").await.unwrap();
+    stream.shutdown().await.unwrap();
+    drop(stream);
+    // A reset would discard the response if the peer has not read it yet.
+    let expected = [Frame::data(0, 1, b"error"), Frame::bare(UPDATE, FIN, 1, 0)];
+    assert_eq!(mux.peer.frames().await, expected);
+    assert_eq!(mux.streams(), 1);
+    mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
+    assert_eq!(mux.peer.frames().await, []);
+    assert_eq!(mux.streams(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lingering_stream_discards_data_and_resets_at_a_full_window() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    mux.peer.send(&data(0, 1, b"unread")).await;
+    stream.shutdown().await.unwrap();
+    drop(stream);
+    // A reset now might stop the peer from reading what we sent earlier.
+    mux.peer.send(&data(0, 1, b"more")).await;
+    let expected = [Frame::bare(UPDATE, FIN, 1, 0)];
+    assert_eq!(mux.peer.frames().await, expected);
+    assert_eq!((mux.streams(), mux.memory() < 1_000), (1, true));
+    let rest = usize::try_from(WINDOW).unwrap() - 10;
+    mux.peer.send(&data(0, 1, &vec![1; rest])).await;
+    let expected = [Frame::bare(UPDATE, RST, 1, 0)];
+    assert_eq!(mux.peer.frames().await, expected);
+    assert_eq!(mux.streams(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_frame_with_fin_closes_a_lingering_stream() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    stream.shutdown().await.unwrap();
+    drop(stream);
+    mux.peer.send(&data(FIN, 1, b"last")).await;
+    let expected = [Frame::bare(UPDATE, FIN, 1, 0)];
+    assert_eq!(mux.peer.frames().await, expected);
+    assert_eq!(mux.streams(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_after_fin_resets_the_stream() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    let mut other = mux.open(3).await;
+    mux.peer.send(&data(FIN, 1, b"last")).await;
+    mux.peer.send(&data(0, 1, b"more")).await;
+    let expected = [Frame::bare(UPDATE, RST, 1, 0)];
+    assert_eq!(mux.peer.frames().await, expected);
+    stream.read_u8().await.unwrap_err();
+    other.write_all(b"lives").await.unwrap();
+    assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"lives")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lingering_streams_are_bounded() {
+    let mut mux = AcceptingMux::start(settings());
+    for id in 0..1_000 {
+        let mut stream = mux.open(2 * id + 1).await;
+        stream.shutdown().await.unwrap();
+        drop(stream);
+        let received = mux.peer.frames().await;
+        assert_eq!(received[0], Frame::bare(UPDATE, FIN, 2 * id + 1, 0));
+        assert_eq!(received.len(), if id < 256 { 1 } else { 2 });
+    }
+    assert_eq!(mux.streams(), 256);
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_reset_wakes_all_waiters() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    let (first, second) = (stream.broken(), stream.broken());
+    mux.peer.send(&data(0, 1, b"request")).await;
+    mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
+    let early = tokio::time::timeout(Duration::from_secs(1), stream.broken());
+    early.await.unwrap_err();
+    mux.peer.send(&header(UPDATE, RST, 1, 0)).await;
+    tokio::join!(first, second);
+    stream.broken().await;
+    let error = stream.write_all(b"answer").await.unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(error.to_string(), "connection reset");
+    drop(stream);
+    assert_eq!(mux.peer.frames().await, []);
+    assert_eq!(mux.streams(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_the_connection_breaks_all_streams() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut first = mux.open(1).await;
+    let second = mux.open(3).await;
+    mux.peer.send(&data(0, 1, b"request")).await;
+    drop(mux.peer);
+    assert!(matches!(mux.end.await.unwrap(), CloseReason::Closed));
+    first.broken().await;
+    second.broken().await;
+    let mut request = Vec::new();
+    let error = first.read_to_end(&mut request).await.unwrap_err();
+    assert_eq!(
+        (request.as_slice(), error.to_string()),
+        (&b"request"[..], "EOF".to_owned())
+    );
+    first.write_all(b"answer").await.unwrap_err();
+    first.shutdown().await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_a_mux_breaks_its_streams() {
+    let (ours, peers) = duplex(1_024);
+    let mut peer = Peer(peers);
+    peer.send(&header(UPDATE, SYN, 1, 0)).await;
+    let (sender, mut opened) = mpsc::channel(1);
+    let serving = serve(ours, settings(), move |stream| {
+        sender.try_send(stream).unwrap();
+    });
+    let timeout = tokio::time::timeout(Duration::from_secs(1), serving);
+    assert!(timeout.await.is_err(), "it runs until it is dropped");
+    opened.recv().await.unwrap().broken().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn window_reopens_on_read_not_on_receive() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    let half = usize::try_from(WINDOW / 2).unwrap();
+    mux.peer.send(&data(0, 1, &vec![1; 2 * half])).await;
+    assert_eq!(mux.peer.frames().await, []);
+    let mut bytes = vec![0; half - 1];
+    stream.read_exact(&mut bytes).await.unwrap();
+    assert_eq!(mux.peer.frames().await, []);
+    stream.read_u8().await.unwrap();
+    let expected = [Frame::bare(UPDATE, 0, 1, WINDOW / 2)];
+    assert_eq!(mux.peer.frames().await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_beyond_the_window_waits_for_an_update() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    let mut other = mux.open(3).await;
+    let tasks = Tasks::new();
+    tasks.spawn(async move {
+        stream.write_all(&vec![1; 400_000]).await.unwrap();
+        stream.shutdown().await.unwrap();
+    });
+    let sent = |frames: &[Frame]| frames.iter().map(|f| f.payload.len()).sum::<usize>();
+    let received = mux.peer.frames().await;
+    assert_eq!(sent(&received), usize::try_from(WINDOW).unwrap());
+    // The blocked stream does not block others.
+    other.write_all(b"other").await.unwrap();
+    assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"other")]);
+    mux.peer.send(&header(UPDATE, 0, 1, 200_000)).await;
+    let received = mux.peer.frames().await;
+    assert_eq!(sent(&received), 400_000 - usize::try_from(WINDOW).unwrap());
+    assert_eq!(received.last(), Some(&Frame::bare(UPDATE, FIN, 1, 0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn syn_is_sent_with_the_first_data() {
+    let mut mux = OpeningMux::start();
+    let mut stream = mux.opener.open().unwrap();
+    let _unused = mux.opener.open().unwrap();
+    assert_eq!(mux.peer.frames().await, []);
+    stream.write_all(b"request").await.unwrap();
+    assert_eq!(mux.peer.frames().await, [Frame::data(SYN, 1, b"request")]);
+    mux.peer.send(&header(UPDATE, ACK, 1, 0)).await;
+    mux.peer.send(&data(0, 1, b"answer")).await;
+    let mut answer = [0; 6];
+    stream.read_exact(&mut answer).await.unwrap();
+    assert_eq!(&answer, b"answer");
+    stream.write_all(b"another").await.unwrap();
+    assert_eq!(mux.peer.frames().await, [Frame::data(0, 1, b"another")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_stream_closes_without_frames() {
+    // Consul servers would close the mux on an empty stream.
+    let mut mux = OpeningMux::start();
+    drop(mux.opener.open().unwrap());
+    let mut stream = mux.opener.open().unwrap();
+    stream.shutdown().await.unwrap();
+    assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
+    drop(stream);
+    assert_eq!(mux.peer.frames().await, []);
+    let mut third = mux.opener.open().unwrap();
+    third.write_all(b"request").await.unwrap();
+    assert_eq!(mux.peer.frames().await, [Frame::data(SYN, 5, b"request")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn go_away_keeps_open_streams_and_rejects_new_ones() {
+    let mut mux = OpeningMux::start();
+    let mut stream = mux.opener.open().unwrap();
+    stream.write_all(b"request").await.unwrap();
+    mux.peer.send(&header(GO_AWAY, 0, 0, 0)).await;
+    mux.peer.send(&data(ACK, 1, b"answer")).await;
+    let mut answer = [0; 6];
+    stream.read_exact(&mut answer).await.unwrap();
+    assert!(mux.opener.is_closed());
+    mux.opener.open().unwrap_err();
+    stream.write_all(b"more").await.unwrap();
+    stream.flush().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn mux_closes_with_its_last_opener_and_stream() {
+    let OpeningMux {
+        mut peer,
+        opener,
+        _tasks,
+    } = OpeningMux::start();
+    let mut stream = opener.clone().open().unwrap();
+    drop(opener);
+    stream.write_all(b"request").await.unwrap();
+    assert_eq!(peer.frames().await, [Frame::data(SYN, 1, b"request")]);
+    stream.write_all(b"last").await.unwrap();
+    stream.shutdown().await.unwrap();
+    drop(stream);
+    // All data is sent before the connection closes.
+    let expected = [Frame::data(0, 1, b"last"), Frame::bare(UPDATE, FIN, 1, 0)];
+    assert_eq!(peer.last_frames().await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn exhausted_stream_ids_are_an_error() {
+    let mut state = MuxState::new(Side::Opening);
+    let mut last = 0;
+    for _ in 0..10 {
+        last = state.open().unwrap();
+    }
+    assert_eq!(last, 19);
+    state.skip_to(u32::MAX);
+    assert_eq!(state.open().unwrap(), u32::MAX);
+    state.open().unwrap_err();
+    assert!(state.is_closed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_completes_once_fin_is_sent() {
+    let started = clock::now();
+    let mut mux = AcceptingMux::start(settings());
+    let mut stream = mux.open(1).await;
+    let before = started.elapsed();
+    // Use a separate task, so that nothing else wakes it.
+    let (done, shut) = oneshot::channel();
+    let tasks = Tasks::new();
+    tasks.spawn(async move {
+        stream.shutdown().await.unwrap();
+        done.send(()).unwrap();
+    });
+    shut.await.unwrap();
+    assert_eq!(started.elapsed(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_are_interleaved() {
+    let mut mux = AcceptingMux::start(settings());
+    let mut first = mux.open(1).await;
+    let mut second = mux.open(3).await;
+    // Both writes are buffered before the driver runs.
+    first.write_all(&vec![1; 50_000]).await.unwrap();
+    second.write_all(&vec![1; 50_000]).await.unwrap();
+    let received = mux.peer.frames().await;
+    let turns: Vec<u32> = received.iter().map(|frame| frame.stream).collect();
+    assert_eq!(turns, [1, 3, 1, 3, 1, 3, 1, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_have_no_buffers() {
+    let (ours, peers) = duplex(1 << 20);
+    let mut peer = Peer(peers);
+    let side = Side::Accepting { max_streams: 10 };
+    let shared = Arc::new(Shared::new(MuxState::new(side)));
+    let mut driver = Driver::new(ours, settings(), shared);
+    peer.send(&data(SYN, 1, b"request")).await;
+    let mut streams = Vec::new();
+    for _ in 0..2 {
+        let run = driver.run(|stream| streams.push(stream));
+        let timeout = tokio::time::timeout(Duration::from_secs(1), run);
+        assert!(timeout.await.is_err(), "the session goes on");
+        streams[0].write_all(&vec![1; 50_000]).await.unwrap();
+    }
+    let sent: usize = peer.frames().await.iter().map(|f| f.payload.len()).sum();
+    assert_eq!((sent, driver.memory()), (50_000, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_streams_have_no_buffers() {
+    let settings = Settings {
+        max_streams: 10_000,
+        ..settings()
+    };
+    let mut mux = AcceptingMux::start(settings);
+    let mut streams = Vec::new();
+    for id in 0..10_000 {
+        mux.peer.send(&data(SYN, 2 * id + 1, b"request")).await;
+        let mut stream = mux.accept().await;
+        let mut request = [0; 7];
+        stream.read_exact(&mut request).await.unwrap();
+        stream.write_all(b"answer").await.unwrap();
+        stream.flush().await.unwrap();
+        streams.push(stream);
+        if id % 1_000 == 0 {
+            let _ = mux.peer.read_until_idle().await;
+        }
+    }
+    let _ = mux.peer.read_until_idle().await;
+    assert_eq!(mux.streams(), 10_000);
+    assert!(mux.memory() < 1_000, "{}", mux.memory());
+    let entry = std::mem::size_of::<crate::yamux::stream_state::StreamState>();
+    assert!(entry <= 192, "{entry}");
+}

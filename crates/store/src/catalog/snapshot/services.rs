@@ -1,0 +1,148 @@
+//! The services of a catalog under construction. Instances arrive node by node, so they are
+//! collected per service, and the services are completed in parallel at the end.
+
+use std::collections::HashMap;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::thread;
+
+use imbl::OrdSet;
+
+use herald_types::{Service, ServiceName};
+
+use crate::catalog::edit::InvariantViolation;
+use crate::catalog::instance::{Instance, distinct_tags};
+use crate::catalog::keyed::{AddressEntry, ByNodeAndId, Multiset, dense_insert_order};
+use crate::catalog::parallel;
+use crate::catalog::state::{Catalog, ServiceEntry};
+use crate::catalog::totals::Totals;
+
+/// Services in name order, with a lookup by name.
+#[derive(Debug, Default)]
+pub(super) struct ServiceBuilders {
+    all: Vec<ServiceBuilder>,
+    positions: HashMap<ServiceName, usize>,
+    /// The tags of all services, in ASCII lower case.
+    tags: Multiset<Arc<str>>,
+    totals: Totals,
+}
+
+/// One service and its instances so far.
+#[derive(Debug)]
+struct ServiceBuilder {
+    /// The service's entry, without its instances.
+    entry: ServiceEntry,
+    /// The instances, in order.
+    instances: Vec<Arc<Instance>>,
+    /// The number of trailing instances with identical tags that have not been counted yet.
+    uncounted: u32,
+}
+
+impl ServiceBuilders {
+    /// Adds a service, whose instances are still to come.
+    pub(super) fn add(&mut self, entry: ServiceEntry) -> Result<(), InvariantViolation> {
+        let last = self.all.last();
+        if last.is_some_and(|last| last.entry.name >= entry.name) {
+            return Err(InvariantViolation("services are not in order"));
+        }
+        self.positions.insert(entry.name.clone(), self.all.len());
+        self.totals.count_service(&entry.name, true);
+        self.all.push(ServiceBuilder {
+            entry,
+            instances: Vec::new(),
+            uncounted: 0,
+        });
+        Ok(())
+    }
+
+    /// Adds the instance that `make` builds from `service`, after sharing its strings with the
+    /// service entry. It must sort after the service's earlier instances.
+    pub(super) fn add_instance(
+        &mut self,
+        mut service: Service,
+        make: impl FnOnce(Service) -> Instance,
+    ) -> Result<Arc<Instance>, InvariantViolation> {
+        let position = self.positions.get(&service.name);
+        let builder = position.and_then(|position| self.all.get_mut(*position));
+        let builder = builder.ok_or(InvariantViolation("an instance without its service"))?;
+        // Count tags once per run of instances that have the same ones, not once per instance.
+        let same_tags = |last: &Arc<Instance>| last.service.tags == service.tags;
+        if !builder.instances.last().is_some_and(same_tags) {
+            builder.count_tags(&mut self.tags, &mut self.totals);
+        }
+        builder.uncounted += 1;
+        let previous = builder.instances.last();
+        builder.entry.intern_with(previous, &mut service);
+        let instance = Arc::new(make(service));
+        builder.instances.push(Arc::clone(&instance));
+        Ok(instance)
+    }
+
+    /// Puts all services into `state`.
+    pub(super) fn finish(mut self, state: &mut Catalog) -> Result<(), InvariantViolation> {
+        for builder in &mut self.all {
+            builder.count_tags(&mut self.tags, &mut self.totals);
+            if builder.instances.is_empty() {
+                return Err(InvariantViolation("a service without instances"));
+            }
+        }
+        state.tags = self.tags;
+        state.totals.add(self.totals);
+        let (addresses, sets) = thread::scope(|scope| {
+            let counting = || Multiset::from_sorted(addresses(&self.all));
+            let counting = thread::Builder::new().spawn_scoped(scope, counting);
+            let sets = parallel::map(&self.all, ServiceBuilder::instance_set);
+            // If the thread could not be spawned, do its work here.
+            let addresses = match counting {
+                Ok(counting) => counting.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                Err(_) => Multiset::from_sorted(addresses(&self.all)),
+            };
+            (addresses, sets)
+        });
+        state.service_addresses = addresses;
+        for (builder, instances) in self.all.into_iter().zip(sets) {
+            let mut entry = builder.entry;
+            entry.instances = instances;
+            state.services.insert(entry.name.clone(), Arc::new(entry));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the addresses of all instances, sorted.
+fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
+    let count = all.iter().map(|builder| builder.instances.len()).sum();
+    let mut addresses = Vec::with_capacity(count);
+    for ServiceBuilder {
+        entry, instances, ..
+    } in all
+    {
+        let own = instances
+            .iter()
+            .filter_map(|instance| instance.service.address.ip());
+        addresses.extend(own.map(|ip| AddressEntry::new(ip, entry.name.clone())));
+    }
+    addresses.sort_unstable();
+    addresses
+}
+
+impl ServiceBuilder {
+    /// Counts the tags of the trailing instances. Tags that are new to the service are added to
+    /// `new`.
+    fn count_tags(&mut self, new: &mut Multiset<Arc<str>>, totals: &mut Totals) {
+        let times = std::mem::take(&mut self.uncounted);
+        let Some(last) = self.instances.last().filter(|_| times > 0) else {
+            return;
+        };
+        for tag in distinct_tags(&last.service.tags) {
+            if self.entry.tags.add_times(Arc::clone(tag), times) {
+                new.add(tag.to_ascii_lowercase().into());
+                totals.count_tag(tag, true);
+            }
+        }
+    }
+
+    fn instance_set(&self) -> OrdSet<ByNodeAndId> {
+        dense_insert_order(self.instances.iter().cloned().map(ByNodeAndId)).collect()
+    }
+}

@@ -1,0 +1,512 @@
+//! The binary encoding of values.
+//!
+//! - An integer is a varint: seven bits per byte, lowest first, with the high bit set if more
+//!   follow.
+//! - Strings and lists are prefixed with their length.
+//! - A record is prefixed with its length and has its fields in a fixed order. Trailing fields with
+//!   default values are omitted, so a record written before a field existed decodes with that
+//!   field's default. Bytes after the last known field come from a later release.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_types::{Index, Timestamp};
+
+use super::StoredError;
+
+/// Maximum length of a varint.
+const MAX_VARINT_BYTES: usize = 10;
+
+/// A value that has a stored encoding.
+pub(crate) trait Stored: Sized {
+    /// Writes the value.
+    fn put(&self, out: &mut Encoder);
+
+    /// Reads a value.
+    ///
+    /// # Errors
+    /// [`StoredError`].
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError>;
+}
+
+/// Encodes a struct as a record of these fields, in this order. Each is `required`, or a `field`
+/// with a default. The literal describes unknown trailing bytes in errors.
+macro_rules! record {
+    ($type:ty, $beyond:literal { $($name:ident: $kind:ident,)* }) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                out.record(|fields| { $(fields.$kind(&self.$name);)* });
+            }
+
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                from.record($beyond, |fields| Ok(Self { $($name: fields.$kind()?),* }))
+            }
+        }
+    };
+}
+
+/// Encodes a type as another one, given a conversion in each direction.
+macro_rules! stored_as {
+    ($type:ty, $form:ty, |$value:ident| $to:expr, $back:expr) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                let $value = self;
+                <$form>::put(&$to, out);
+            }
+
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                <$form>::take(from).map($back)
+            }
+        }
+    };
+}
+
+/// Encodes the variants of an enum as these numbers.
+macro_rules! numbered {
+    ($type:ty, $what:literal: $($number:literal = $value:ident),*) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                let number: u16 = match self {
+                    $(Self::$value => $number,)*
+                };
+                number.put(out);
+            }
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                match u16::take(from)? {
+                    $($number => Ok(Self::$value),)*
+                    number => Err(StoredError::Newer { what: $what, number: number.into() }),
+                }
+            }
+        }
+    };
+}
+
+pub(crate) use {numbered, record, stored_as};
+
+/// A buffer that values are encoded into.
+#[derive(Debug, Default)]
+pub(crate) struct Encoder {
+    bytes: Vec<u8>,
+}
+
+impl Encoder {
+    /// Returns the encoded bytes.
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+
+    /// Returns the number of bytes written and not yet drained.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Removes and returns the first `count` bytes.
+    pub(crate) fn drain(&mut self, count: usize) -> Vec<u8> {
+        let rest = self.bytes.split_off(count.min(self.bytes.len()));
+        std::mem::replace(&mut self.bytes, rest)
+    }
+
+    /// Writes bytes without a length prefix.
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Writes a record, whose fields `fill` writes.
+    pub(crate) fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
+        let start = self.bytes.len();
+        let mut record = Record {
+            out: self,
+            end: start,
+        };
+        fill(&mut record);
+        let end = record.end;
+        // Drop trailing default fields, then insert the length, which is only known now.
+        self.bytes.truncate(end);
+        let (length, count) = encode_varint(to_u64(end - start));
+        let length = length.into_iter().take(count);
+        self.bytes.splice(start..start, length);
+    }
+
+    /// Writes the length of a list whose elements follow.
+    pub(super) fn length(&mut self, count: usize) {
+        to_u64(count).put(self);
+    }
+
+    fn list<T: Stored>(&mut self, values: &[T]) {
+        self.length(values.len());
+        for value in values {
+            value.put(self);
+        }
+    }
+
+    /// Writes a length-prefixed string.
+    pub(super) fn text(&mut self, text: &str) {
+        self.length(text.len());
+        self.raw(text.as_bytes());
+    }
+}
+
+fn to_u64(count: usize) -> u64 {
+    u64::try_from(count).expect("no memory holds more than 2^64 octets")
+}
+
+fn encode_varint(mut number: u64) -> ([u8; MAX_VARINT_BYTES], usize) {
+    let mut bytes = [0; MAX_VARINT_BYTES];
+    let mut count = 0;
+    for byte in &mut bytes {
+        let [low, ..] = number.to_le_bytes();
+        number >>= 7;
+        count += 1;
+        *byte = low & 0x7f;
+        if number == 0 {
+            break;
+        }
+        *byte |= 0x80;
+    }
+    (bytes, count)
+}
+
+/// A record that is being written.
+#[derive(Debug)]
+pub(crate) struct Record<'a> {
+    out: &'a mut Encoder,
+    /// The end of the last field that cannot be omitted.
+    end: usize,
+}
+
+impl Record<'_> {
+    /// Writes a field that has no default.
+    pub(crate) fn required<T: Stored>(&mut self, value: &T) {
+        value.put(self.out);
+        self.end = self.out.len();
+    }
+
+    /// Writes a field that is omitted if it and all later fields have their defaults.
+    pub(crate) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
+        value.put(self.out);
+        if *value != T::default() {
+            self.end = self.out.len();
+        }
+    }
+}
+
+/// Decodes values from a byte slice.
+#[derive(Debug)]
+pub(crate) struct Decoder<'a> {
+    rest: &'a [u8],
+    /// The offset of `rest` in the whole input, for errors.
+    offset: usize,
+}
+
+impl<'a> Decoder<'a> {
+    /// Creates a decoder for a slice that starts at offset `offset` of the whole input.
+    pub(crate) fn new(bytes: &'a [u8], offset: usize) -> Self {
+        Self {
+            rest: bytes,
+            offset,
+        }
+    }
+
+    /// Returns whether all input has been read.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// Returns the number of unread bytes.
+    pub(crate) fn len(&self) -> usize {
+        self.rest.len()
+    }
+
+    /// Reads the next `count` bytes.
+    ///
+    /// # Errors
+    /// [`StoredError::Malformed`] if the input is too short.
+    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], StoredError> {
+        let Some((taken, rest)) = self.rest.split_at_checked(count) else {
+            return Err(self.malformed("it ends too early"));
+        };
+        self.rest = rest;
+        self.offset += count;
+        Ok(taken)
+    }
+
+    /// Reads the next `N` bytes.
+    ///
+    /// # Errors
+    /// [`StoredError::Malformed`] if the input is too short.
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], StoredError> {
+        let bytes = self.bytes(N)?.try_into();
+        bytes.map_err(|_| self.malformed("it ends too early"))
+    }
+
+    /// Reads a record whose fields `read` decodes. `beyond` describes unknown trailing bytes in the
+    /// error.
+    ///
+    /// # Errors
+    /// [`StoredError`].
+    pub(crate) fn record<T>(
+        &mut self,
+        beyond: &'static str,
+        read: impl FnOnce(&mut Decoder<'a>) -> Result<T, StoredError>,
+    ) -> Result<T, StoredError> {
+        let length = self.length()?;
+        let at = self.offset;
+        let mut fields = Decoder::new(self.bytes(length)?, at);
+        let value = read(&mut fields)?;
+        if fields.is_empty() {
+            return Ok(value);
+        }
+        Err(StoredError::Newer {
+            what: beyond,
+            number: to_u64(fields.len()),
+        })
+    }
+
+    /// Returns a decoder for the next record, including its length prefix, or `None` if the record
+    /// is incomplete.
+    ///
+    /// # Errors
+    /// [`StoredError::Malformed`] if the length is not a valid varint.
+    pub(crate) fn next_complete_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
+        let head = self.rest.iter().take(MAX_VARINT_BYTES);
+        let has_length = head.len() == MAX_VARINT_BYTES || head.clone().any(|o| o & 0x80 == 0);
+        if !has_length {
+            return Ok(None);
+        }
+        let mut ahead = Decoder::new(self.rest, self.offset);
+        let length = usize::try_from(u64::take(&mut ahead)?).ok();
+        let whole = length.and_then(|length| length.checked_add(self.len() - ahead.len()));
+        let Some(whole) = whole.filter(|whole| *whole <= self.len()) else {
+            return Ok(None);
+        };
+        let at = self.offset;
+        Ok(Some(Decoder::new(self.bytes(whole)?, at)))
+    }
+
+    /// Reads a field that has no default.
+    ///
+    /// # Errors
+    /// [`StoredError`].
+    pub(crate) fn required<T: Stored>(&mut self) -> Result<T, StoredError> {
+        T::take(self)
+    }
+
+    /// Reads a field, or returns its default if the record has ended.
+    ///
+    /// # Errors
+    /// [`StoredError`].
+    pub(crate) fn field<T: Stored + Default>(&mut self) -> Result<T, StoredError> {
+        if self.is_empty() {
+            return Ok(T::default());
+        }
+        T::take(self)
+    }
+
+    /// Returns an error at the current offset.
+    pub(crate) fn malformed(&self, what: &'static str) -> StoredError {
+        StoredError::Malformed {
+            what,
+            at: self.offset,
+        }
+    }
+
+    /// Reads a length in bytes, or of a list whose elements take at least one byte each. It never
+    /// exceeds the remaining input.
+    pub(super) fn length(&mut self) -> Result<usize, StoredError> {
+        let length = usize::try_from(u64::take(self)?).ok();
+        let length = length.filter(|length| *length <= self.len());
+        length.ok_or_else(|| self.malformed("a length goes beyond the end"))
+    }
+
+    /// Reads a length-prefixed string.
+    ///
+    /// # Errors
+    /// [`StoredError::Malformed`].
+    pub(crate) fn text(&mut self) -> Result<&'a str, StoredError> {
+        let length = self.length()?;
+        let text = std::str::from_utf8(self.bytes(length)?);
+        text.map_err(|_| self.malformed("a text is not UTF-8"))
+    }
+}
+
+impl Stored for u64 {
+    fn put(&self, out: &mut Encoder) {
+        let (bytes, count) = encode_varint(*self);
+        out.bytes.extend(bytes.into_iter().take(count));
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let mut number = 0_u64;
+        for shift in (0..).step_by(7).take(MAX_VARINT_BYTES) {
+            let [byte] = from.array()?;
+            let bits = u64::from(byte & 0x7f);
+            let shifted = bits << shift;
+            // Reject overflow and redundant zero bytes, so that each number has exactly one
+            // encoding.
+            if shifted >> shift != bits || (byte == 0 && shift > 0) {
+                break;
+            }
+            number |= shifted;
+            if byte & 0x80 == 0 {
+                return Ok(number);
+            }
+        }
+        Err(from.malformed("a varint is not in its shortest form, or is too large"))
+    }
+}
+
+macro_rules! narrow {
+    ($($type:ty: $beyond:literal),*) => { $(
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                u64::from(*self).put(out);
+            }
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                u64::take(from)?.try_into().map_err(|_| from.malformed($beyond))
+            }
+        }
+    )* };
+}
+narrow!(u16: "a number is greater than 65,535", u32: "a number has more than 32 bits");
+
+/// Encoded as raw bytes, without a length.
+impl<const N: usize> Stored for [u8; N] {
+    fn put(&self, out: &mut Encoder) {
+        out.raw(self);
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        from.array()
+    }
+}
+
+stored_as!(u128, [u8; 16], |it| it.to_le_bytes(), Self::from_le_bytes);
+stored_as!(f64, [u8; 8], |it| it.to_le_bytes(), Self::from_le_bytes);
+stored_as!(Index, u64, |index| index.0, Self);
+stored_as!(Timestamp, u64, |time| time.0, Self);
+
+/// Encoded as length-prefixed bytes.
+impl Stored for Arc<[u8]> {
+    fn put(&self, out: &mut Encoder) {
+        out.length(self.len());
+        out.raw(self);
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let length = from.length()?;
+        from.bytes(length).map(Self::from)
+    }
+}
+
+impl Stored for () {
+    fn put(&self, _: &mut Encoder) {}
+
+    fn take(_: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok(())
+    }
+}
+
+impl Stored for bool {
+    fn put(&self, out: &mut Encoder) {
+        out.raw(&[u8::from(*self)]);
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        match from.array()? {
+            [0] => Ok(false),
+            [1] => Ok(true),
+            _ => Err(from.malformed("a boolean is neither 0 nor 1")),
+        }
+    }
+}
+
+impl Stored for Duration {
+    fn put(&self, out: &mut Encoder) {
+        self.as_secs().put(out);
+        u64::from(self.subsec_nanos()).put(out);
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let (seconds, nanos) = (u64::take(from)?, u64::take(from)?);
+        match u32::try_from(nanos) {
+            Ok(nanos @ ..1_000_000_000) => Ok(Self::new(seconds, nanos)),
+            _ => Err(from.malformed("the nanoseconds of a duration are out of range")),
+        }
+    }
+}
+
+macro_rules! text {
+    ($($type:ty),*) => { $(
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                out.text(self);
+            }
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                from.text().map(Self::from)
+            }
+        }
+    )* };
+}
+text!(String, Box<str>, Arc<str>);
+
+impl<T: Stored> Stored for Option<T> {
+    fn put(&self, out: &mut Encoder) {
+        self.is_some().put(out);
+        if let Some(value) = self {
+            value.put(out);
+        }
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        bool::take(from)?.then(|| T::take(from)).transpose()
+    }
+}
+
+impl<T: Stored> Stored for Box<T> {
+    fn put(&self, out: &mut Encoder) {
+        T::put(self, out);
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        T::take(from).map(Self::new)
+    }
+}
+
+impl<A: Stored, B: Stored> Stored for (A, B) {
+    fn put(&self, out: &mut Encoder) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok((A::take(from)?, B::take(from)?))
+    }
+}
+
+impl<T: Stored> Stored for Vec<T> {
+    fn put(&self, out: &mut Encoder) {
+        out.list(self);
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let count = from.length()?;
+        (0..count).map(|_| T::take(from)).collect()
+    }
+}
+
+impl Stored for Arc<[Arc<str>]> {
+    fn put(&self, out: &mut Encoder) {
+        out.list(self);
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Vec::take(from).map(Self::from)
+    }
+}
+
+impl<K: Stored + Ord, V: Stored> Stored for BTreeMap<K, V> {
+    fn put(&self, out: &mut Encoder) {
+        out.length(self.len());
+        for (key, value) in self {
+            key.put(out);
+            value.put(out);
+        }
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let count = from.length()?;
+        (0..count).map(|_| <(K, V)>::take(from)).collect()
+    }
+}

@@ -1,0 +1,34 @@
+//! Passthrough fields: agents send them, and herald stores and returns them without interpreting
+//! them.
+
+use std::sync::Arc;
+
+/// Fields of a service or check that are stored only to be returned unchanged. Agents compare the
+/// catalog with their local state and register an entry again if it differs.
+///
+/// The bytes are opaque to everything but the agent RPC. Equal values can share one allocation: see
+/// [`PassthroughFields::share`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PassthroughFields(Arc<Box<[u8]>>);
+
+impl PassthroughFields {
+    /// Wraps the encoded fields. Returns `None` if they are empty.
+    pub fn new(bytes: impl Into<Box<[u8]>>) -> Option<Self> {
+        let bytes = bytes.into();
+        (!bytes.is_empty()).then(|| Self(Arc::new(bytes)))
+    }
+
+    /// Returns the encoded fields.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Makes `own` share the allocation of `other` if both are equal.
+    pub fn share(own: &mut Option<Self>, other: Option<&Self>) {
+        if let (Some(own), Some(other)) = (own, other)
+            && own == other
+        {
+            *own = other.clone();
+        }
+    }
+}

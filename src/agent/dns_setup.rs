@@ -1,0 +1,142 @@
+//! Starts the agent's DNS server, and applies reloaded settings to it.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::watch;
+
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns as dns;
+use herald_leader as leader;
+use herald_store as store;
+
+use super::StartError;
+use crate::config::Config;
+
+/// The active DNS settings.
+#[derive(Clone, Debug)]
+pub(super) struct ActiveDnsSettings {
+    /// The settings that all workers read.
+    settings: Arc<ArcSwap<dns::Settings>>,
+    /// The zone that this server publishes while it leads. Each reload sends it again.
+    pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
+    /// Origins of the static zones, which are loaded once.
+    slow_zones: Vec<String>,
+    recursors: dns::Recursors,
+}
+
+/// Validated settings that are not active yet.
+pub(super) struct PendingDnsSettings(dns::Settings, Option<leader::ZoneConfig>);
+
+impl PendingDnsSettings {
+    fn new(options: dns::Options) -> Result<Self, dns::SettingsError> {
+        let (domain, secondaries) = (options.domain.clone(), options.transfer.notify.clone());
+        let settings = dns::Settings::new(options)?;
+        let zone = settings
+            .transfer_settings()
+            .map(|settings| leader::ZoneConfig {
+                domain,
+                settings: Arc::clone(settings),
+                secondaries,
+            });
+        Ok(Self(settings, zone))
+    }
+}
+
+impl ActiveDnsSettings {
+    fn new(options: dns::Options, recursors: dns::Recursors) -> Result<Self, dns::SettingsError> {
+        let slow_zones = options.static_zones.clone();
+        let PendingDnsSettings(settings, zone) = PendingDnsSettings::new(options)?;
+        Ok(Self {
+            settings: Arc::new(ArcSwap::from_pointee(settings)),
+            zone: watch::Sender::new(zone),
+            slow_zones,
+            recursors,
+        })
+    }
+
+    /// Validates the options of a reload.
+    pub(super) fn prepare(
+        &self,
+        options: &dns::Options,
+    ) -> Result<PendingDnsSettings, dns::SettingsError> {
+        let mut options = options.clone();
+        options.static_zones.clone_from(&self.slow_zones);
+        PendingDnsSettings::new(options)
+    }
+
+    /// Activates the settings and flushes the recursor cache.
+    pub(super) fn apply(&self, PendingDnsSettings(settings, zone): PendingDnsSettings) {
+        self.settings.store(Arc::new(settings));
+        self.recursors.flush();
+        self.zone.send_replace(zone);
+    }
+}
+
+/// The handles through which other components use DNS.
+pub(super) struct DnsHandles {
+    pub(super) handle: dns::Handle,
+    pub(super) settings: ActiveDnsSettings,
+    pub(super) explainer: dns::Explainer,
+}
+
+/// Starts DNS and its explainer, unless DNS is disabled. Static zones load first, since the
+/// settings need their origins. Queries that arrive before the first state wait for it.
+pub(super) async fn start(
+    config: &Config,
+    (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
+    (upstream, datacenters): (dns::Upstream, dns::Datacenters),
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<Option<DnsHandles>, StartError> {
+    let Some(listen) = &config.dns else {
+        return Ok(None);
+    };
+    let zones = match config.zones_dir.clone() {
+        Some(path) => tokio::task::spawn_blocking(move || dns::StaticZones::load(&path))
+            .await
+            .map_err(|error| StartError::Thread(error.into()))??,
+        None => dns::StaticZones::none(),
+    };
+    let mut options = config.dns_options.clone();
+    options.static_zones = zones.origins().to_vec();
+    let recursors = dns::Recursors::new(listen.slow.max_forwarded, metrics, tasks);
+    let answers = ActiveDnsSettings::new(options, recursors.clone())?;
+    let settings = Arc::clone(&answers.settings);
+    let primary = dns::Primary::new(catalog.clone(), metrics);
+    if config.identity.server {
+        let (addresses, reloaded) = (listen.addresses.clone(), answers.zone.subscribe());
+        primary.start_notifying(addresses, Arc::clone(&settings), reloaded, tasks);
+    }
+    let slow_path_sources = dns::SlowPathSources {
+        zones,
+        recursors,
+        primary,
+        upstream,
+        datacenters: datacenters.clone(),
+        settings: Arc::clone(&settings),
+        freshness: Arc::clone(&freshness),
+    };
+    let sources = dns::Sources {
+        catalog,
+        datacenters,
+        settings: Arc::clone(&settings),
+        freshness,
+        unencodable: metrics.register(
+            "dns_unencodable",
+            "Records left out of answers because they cannot be encoded",
+            Counter::default(),
+        ),
+        partial_log: Some(Arc::default()),
+    };
+    let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
+    let handlers = move || dns::Responder::new(sources.clone());
+    let handle = dns::start(listen, slow_path_sources, handlers, metrics, tasks)?;
+    Ok(Some(DnsHandles {
+        handle,
+        settings: answers,
+        explainer,
+    }))
+}

@@ -1,0 +1,169 @@
+//! Opens the agent's access to shared state: a server's own catalog and Raft, or a client agent's
+//! connection to the servers.
+
+use std::sync::{Arc, OnceLock};
+
+use herald_api::{Api, Capacity};
+use herald_base::metrics::Metrics;
+use herald_dns as dns;
+use herald_gossip::membership::Membership;
+use herald_leader as leader;
+use herald_raft as raft;
+use herald_store as store;
+
+use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers, streaming};
+use crate::config::Config;
+
+/// The handles to shared state, and to DNS, which serves it.
+pub(super) struct StateHandles {
+    pub(super) api: Api,
+    pub(super) reader: store::Reader,
+    /// This server's Raft handle. `None` on a client agent.
+    pub(super) raft: Option<raft::Raft>,
+    /// The staleness of the state that DNS serves.
+    pub(super) freshness: Arc<dns::Freshness>,
+    pub(super) dns: Option<dns_setup::DnsHandles>,
+}
+
+/// What a server opens before it joins any pool.
+pub(super) struct ServerStorage {
+    writer: store::Writer,
+    reader: store::Reader,
+    /// The API through which DNS catches up with the leader.
+    leader: Arc<OnceLock<Api>>,
+    freshness: Arc<dns::Freshness>,
+    datacenters: dns::Datacenters,
+    dns: Option<dns_setup::DnsHandles>,
+    storage: raft::Storage,
+}
+
+/// Opens a server's persisted state, so that a server that cannot start never becomes a member.
+/// Returns `None` on a client agent.
+///
+/// DNS starts as soon as the store exists. Queries that arrive before the state is loaded wait for
+/// it.
+pub(super) async fn open_server(
+    config: &Config,
+    metrics: &Metrics,
+    layers: &Layers,
+) -> Result<Option<ServerStorage>, StartError> {
+    if !config.identity.server {
+        return Ok(None);
+    }
+    let freshness = Arc::new(dns::Freshness::new());
+    let (writer, reader) = store::open_server();
+    store::metrics::register(&reader, metrics);
+    let leader = Arc::new(OnceLock::new());
+    let upstream = dns::Upstream::Leader(Arc::clone(&leader), dns::PreparedQueryLimiter::default());
+    let memory = (reader.clone(), Arc::clone(&freshness));
+    let datacenters = dns::Datacenters::default();
+    let upstream = (upstream, datacenters.clone());
+    let dns = dns_setup::start(config, memory, upstream, metrics, &layers.front).await?;
+    let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
+    Ok(Some(ServerStorage {
+        writer,
+        reader,
+        leader,
+        freshness,
+        datacenters,
+        dns,
+        storage,
+    }))
+}
+
+/// Opens the shared state. A server starts its catalog, Raft and the leader duties. A client agent
+/// forwards to the servers in the pool.
+pub(super) async fn open(
+    config: &Config,
+    server: Option<ServerStorage>,
+    membership: &Membership,
+    metrics: &Metrics,
+    layers: &Layers,
+) -> Result<StateHandles, StartError> {
+    let api_config = config.api.clone();
+    let Some(server) = server else {
+        let freshness = Arc::new(dns::Freshness::new());
+        let tasks = &layers.middle;
+        let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
+        let upstream = views.map_or(dns::Upstream::Absent, |views| {
+            dns::Upstream::Servers(
+                views,
+                Arc::new(api.clone()),
+                dns::PreparedQueryLimiter::default(),
+            )
+        });
+        let memory = (reader.clone(), Arc::clone(&freshness));
+        let datacenters = dns::Datacenters::default();
+        datacenters.attach(&api, reader.clone(), metrics, tasks);
+        let dns = dns_setup::start(
+            config,
+            memory,
+            (upstream, datacenters),
+            metrics,
+            &layers.front,
+        )
+        .await?;
+        return Ok(StateHandles {
+            api,
+            reader,
+            raft: None,
+            freshness,
+            dns,
+        });
+    };
+    let peers = servers::peers(&membership.lan);
+    let (writer, reader) = (server.writer, server.reader);
+    let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
+    leader::start_history(
+        membership.lan.clone(),
+        reader.clone(),
+        &raft,
+        &layers.middle,
+    );
+    let others = client::other_servers(config, &membership.lan, metrics, &layers.middle);
+    let api = Api::new(api_config, reader.clone(), raft.clone())
+        .with_gossip(Some(membership.clone()))
+        .with_peers(others)
+        .with_wan(&config.rpc_pool, metrics, &layers.middle);
+    // Needed even without DNS: cached reads use the views of other datacenters.
+    if let Some(wan) = &membership.wan {
+        server
+            .datacenters
+            .attach(&api, reader.clone(), metrics, &layers.middle);
+        datacenters::sync_to_dns(&server.datacenters, &api, wan, &layers.middle);
+    }
+    apply_memory_limits(api.capacity(), config);
+    api.capacity().register_metrics(metrics);
+    server.leader.get_or_init(|| api.clone());
+    let (reconciler_config, lan) = (config.leader.clone(), membership.lan.clone());
+    leader::start(
+        reconciler_config,
+        lan,
+        reader.clone(),
+        &raft,
+        &layers.middle,
+    );
+    if let Some(dns) = &server.dns {
+        let (zone, lan) = (dns.settings.zone.subscribe(), membership.lan.clone());
+        leader::start_zone(zone, lan, reader.clone(), &raft, &layers.middle);
+    }
+    servers::start(config, &membership.lan, &raft, &layers.middle).await;
+    let datacenter = config.identity.datacenter.clone();
+    servers::track_supported_kinds(datacenter, &membership.lan, &api, &layers.middle);
+    elections::announce(&membership.lan, &raft, &layers.middle);
+    streaming::spawn_warnings(&membership.lan, &layers.middle);
+    Ok(StateHandles {
+        api,
+        reader,
+        raft: Some(raft),
+        freshness: server.freshness,
+        dns: server.dns,
+    })
+}
+
+/// Applies the memory limits to a server, at startup and on reload.
+pub(super) fn apply_memory_limits(capacity: &Capacity, config: &Config) {
+    capacity.catalog.set_max_bytes(config.max_catalog_bytes);
+    capacity.kv.set_max_bytes(config.max_kv_bytes);
+    capacity.sessions.set_max_bytes(config.max_session_bytes);
+}

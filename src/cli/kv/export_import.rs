@@ -1,0 +1,102 @@
+//! `herald kv export` and `herald kv import`: convert keys to and from a JSON list.
+
+use anyhow::{Context, Result, bail, ensure};
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use serde_json::ser::{PrettyFormatter, Serializer};
+
+use herald_client::kv::Condition;
+
+use super::shared::{KvFlags, READ_FAILED, decode_base64, key_argument, load_data, print_line};
+use crate::cli::{Exit, block_on, flags};
+
+/// One key of an export.
+#[derive(Serialize, Deserialize)]
+struct ExportEntry {
+    #[serde(alias = "Key")]
+    key: String,
+    #[serde(alias = "Flags", default)]
+    flags: u64,
+    /// The value in base64.
+    #[serde(alias = "Value")]
+    value: Option<String>,
+}
+
+/// Prints the keys that start with a prefix, with flags and values, as JSON for `herald kv import`.
+#[derive(Debug, clap::Parser)]
+pub(super) struct ExportOptions {
+    #[command(flatten)]
+    store: KvFlags,
+    /// The prefix to export; all keys if omitted.
+    prefix: Vec<String>,
+}
+
+pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
+    let options: ExportOptions = flags::parse("kv export", arguments)?;
+    let prefix = key_argument(&options.prefix)?.unwrap_or_default();
+    let client = options.store.client()?;
+    let entries = block_on(client.list(prefix, None))?.context(READ_FAILED)?;
+    let entries = entries.content.into_iter().map(|entry| ExportEntry {
+        key: entry.key,
+        flags: entry.flags,
+        value: Some(BASE64.encode(&entry.value)),
+    });
+    let mut json = Vec::new();
+    let mut serializer = Serializer::with_formatter(&mut json, PrettyFormatter::with_indent(b"\t"));
+    serde::Serializer::collect_seq(&mut serializer, entries)?;
+    Ok(print_line(&json)?)
+}
+
+/// Writes the keys printed by `herald kv export`, one at a time. Malformed data writes nothing; a
+/// key that the agent rejects stops the import at that key.
+#[derive(Debug, clap::Parser)]
+pub(super) struct ImportOptions {
+    #[command(flatten)]
+    store: KvFlags,
+    /// Write the keys under this prefix.
+    #[arg(long, value_name = "prefix", default_value = "")]
+    prefix: String,
+    /// The JSON itself, @file, or - for standard input.
+    data: Vec<String>,
+}
+
+pub(super) fn import(arguments: &[String]) -> Result<(), Exit> {
+    let options: ImportOptions = flags::parse("kv import", arguments)?;
+    Ok(block_on(options.import())??)
+}
+
+impl ImportOptions {
+    async fn import(&self) -> Result<()> {
+        let failed = |key: &str| format!("Error! Failed writing data for key {key}");
+        // Everything is validated before the first write.
+        let mut writes = Vec::new();
+        for ExportEntry { key, flags, value } in self.entries()? {
+            let value = decode_base64(value.unwrap_or_default().into_bytes())
+                .with_context(|| format!("Error base 64 decoding value for key {key}"))?;
+            let key = match self.prefix.trim_matches('/') {
+                "" => key,
+                prefix => format!("{prefix}/{key}"),
+            };
+            ensure!(!key.is_empty(), "{}: Missing key name", failed(&key));
+            writes.push((key, value, flags));
+        }
+        let client = self.store.client()?;
+        for (key, value, flags) in writes {
+            let written = client.put(&key, &value, flags, Condition::Always).await;
+            written.with_context(|| failed(&key))?;
+            print_line(format!("Imported: {key}").as_bytes())?;
+        }
+        Ok(())
+    }
+
+    fn entries(&self) -> Result<Vec<ExportEntry>> {
+        let json = match self.data.as_slice() {
+            [] => bail!("Error! Missing DATA argument"),
+            [data] if data.is_empty() => bail!("Error! Empty DATA argument"),
+            [data] => load_data(data)?,
+            all => bail!("Error! Too many arguments (expected 1, got {})", all.len()),
+        };
+        let entries: Option<_> = serde_json::from_slice(&json).context("Cannot unmarshal data")?;
+        Ok(entries.unwrap_or_default())
+    }
+}

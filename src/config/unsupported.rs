@@ -1,0 +1,230 @@
+//! Consul settings for features that herald does not support yet. They are rejected by name rather
+//! than ignored, unless their value leaves the feature off. Settings that could have no effect in
+//! herald are accepted with any value.
+
+use herald_base::document::keys::{UNSUPPORTED, is_no_op};
+use herald_base::document::{Fields, FromField as _, Node, Problem};
+
+/// The unsupported settings, by section.
+const UNSUPPORTED_KEYS: [(&str, &[&str]); 12] = [
+    ("", &TOP_LEVEL),
+    ("addresses", &["https", "grpc", "grpc_tls"]),
+    (
+        "ports",
+        &[
+            "https",
+            "grpc",
+            "grpc_tls",
+            "sidecar_min_port",
+            "sidecar_max_port",
+            "expose_min_port",
+            "expose_max_port",
+        ],
+    ),
+    (
+        "limits",
+        &[
+            "https_handshake_timeout",
+            "request_limits",
+            "rpc_client_timeout",
+            "rpc_max_burst",
+            "rpc_rate",
+        ],
+    ),
+    (
+        "autopilot",
+        &[
+            "disable_upgrade_migration",
+            "last_contact_threshold",
+            "max_trailing_logs",
+            "redundancy_zone_tag",
+            "upgrade_version_tag",
+        ],
+    ),
+    (
+        "dns_config",
+        &["cache_max_age", "prefer_namespace", "use_cache"],
+    ),
+    (
+        "http_config",
+        &[
+            "allow_write_http_from",
+            "block_endpoints",
+            "max_header_bytes",
+            "read_timeout",
+            "response_headers",
+            "use_cache",
+            "write_timeout",
+        ],
+    ),
+    ("telemetry", &TELEMETRY),
+    // herald has no HTTPS or gRPC listener.
+    ("tls", &["grpc", "https"]),
+    ("tls.defaults", &TLS),
+    ("tls.internal_rpc", &TLS),
+    (
+        "ui_config",
+        &[
+            "dir",
+            "metrics_provider",
+            "metrics_provider_files",
+            "metrics_provider_options_json",
+            "metrics_proxy",
+        ],
+    ),
+];
+
+/// Settings that are accepted with any value, by section. They concern the service mesh,
+/// alternative ways to produce the same results, or licensing.
+const IGNORED_KEYS: [(&str, &[&str]); 2] = [
+    (
+        "",
+        &[
+            "acl_enforce_version_8",
+            "default_intention_policy",
+            "experiments",
+            "raft_prevote_disabled",
+            "reporting",
+            "rpc",
+            "tls_prefer_server_cipher_suites",
+            "use_streaming_backend",
+            "xds",
+        ],
+    ),
+    (
+        "performance",
+        &[
+            "enable_xds_load_balancing",
+            "grpc_keepalive_interval",
+            "grpc_keepalive_timeout",
+        ],
+    ),
+];
+
+/// The ignored settings that get a warning, because an operator may expect an effect. All are
+/// top-level.
+const IGNORED_WITH_WARNING: [&str; 3] = [
+    "acl_enforce_version_8",
+    "experiments",
+    "tls_prefer_server_cipher_suites",
+];
+
+/// Metrics sinks other than Prometheus, and host names in metric names (a scraper adds the host as
+/// a label itself).
+const TELEMETRY: [&str; 22] = [
+    "circonus_api_app",
+    "circonus_api_token",
+    "circonus_api_url",
+    "circonus_broker_id",
+    "circonus_broker_select_tag",
+    "circonus_check_display_name",
+    "circonus_check_force_metric_activation",
+    "circonus_check_id",
+    "circonus_check_instance_id",
+    "circonus_check_search_tag",
+    "circonus_check_tags",
+    "circonus_submission_interval",
+    "circonus_submission_url",
+    "disable_compat_1.9",
+    "disable_hostname",
+    "disable_per_tenancy_usage_metrics",
+    "dogstatsd_addr",
+    "dogstatsd_tags",
+    "enable_host_metrics",
+    "retry_failed_connection",
+    "statsd_address",
+    "statsite_address",
+];
+
+const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
+
+const TOP_LEVEL: [&str; 59] = [
+    "acl",
+    "acl_agent_master_token",
+    "acl_agent_token",
+    "acl_datacenter",
+    "acl_default_policy",
+    "acl_down_policy",
+    "acl_enable_key_list_policy",
+    "acl_master_token",
+    "acl_replication_token",
+    "acl_token",
+    "acl_ttl",
+    "advertise_addr_ipv4",
+    "advertise_addr_ipv6",
+    "advertise_addr_wan_ipv4",
+    "advertise_addr_wan_ipv6",
+    "advertise_reconnect_timeout",
+    "audit",
+    "auto_config",
+    "auto_encrypt",
+    "auto_reload_config",
+    "cache",
+    "cloud",
+    "config_entries",
+    "connect",
+    "disable_anonymous_signature",
+    "disable_host_node_id",
+    "disable_http_unprintable_char_filter",
+    "disable_update_check",
+    "discard_check_output",
+    "discovery_max_stale",
+    "enable_acl_replication",
+    "enable_agent_tls_for_checks",
+    "enable_central_service_config",
+    "enable_debug",
+    "enable_syslog",
+    "license_path",
+    "locality",
+    "non_voting_server",
+    "partition",
+    "peering",
+    "primary_gateways",
+    "primary_gateways_interval",
+    "protocol",
+    "raft_boltdb",
+    "raft_logstore",
+    "raft_protocol",
+    "raft_snapshot_interval",
+    "read_replica",
+    "segment",
+    "segments",
+    "server_name",
+    "server_rejoin_age_max",
+    "syslog_facility",
+    "tagged_addresses",
+    "tls_cipher_suites",
+    "tls_min_version",
+    "ui_dir",
+    "unix_sockets",
+    "verify_incoming_https",
+];
+
+/// Consumes all unsupported and ignored settings from `fields`.
+pub(super) fn consume(fields: &mut Fields<'_>) {
+    for (section, keys) in UNSUPPORTED_KEYS {
+        fields.section(section).reject_unsupported(keys);
+    }
+    for (section, keys) in IGNORED_KEYS {
+        fields.section(section).skip(keys);
+    }
+    // Unlike the other features with a `disable_` setting, coordinates exist and cannot be turned
+    // off.
+    if let Some(mut field) = fields.remove("disable_coordinates")
+        && field.non_empty().and_then(bool::from_field) == Some(true)
+    {
+        field.reject::<()>(UNSUPPORTED);
+    }
+}
+
+/// Returns a warning for each top-level setting in `tree` that requests an effect but has none.
+pub(super) fn ignored_warnings(tree: &Node) -> Vec<Problem> {
+    let entries = tree.entries().iter().filter(|entry| {
+        let mut keys = IGNORED_WITH_WARNING.iter();
+        keys.any(|key| key.eq_ignore_ascii_case(&entry.key))
+            && !is_no_op(&entry.key, &entry.node.value)
+    });
+    entries
+        .map(|entry| Problem::at(entry.location.clone(), "has no effect").with_parent(&entry.key))
+        .collect()
+}

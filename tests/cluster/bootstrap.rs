@@ -1,0 +1,162 @@
+//! Bootstrapping a cluster.
+
+use std::net::Ipv4Addr;
+
+use serde_json::json;
+
+use herald_testkit::Directory;
+
+use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
+use crate::support::load::Load;
+use crate::support::loopback;
+
+const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+
+#[tokio::test]
+async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
+    let cluster = TestCluster::start(3).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    for (service, server) in ["one", "two", "three"].iter().zip(&cluster.servers) {
+        server.register(service, WEB).await.unwrap();
+        // The server that acknowledges a write shows it immediately.
+        assert_eq!(server.addresses(service).await, ["10.0.0.1"], "{service}");
+        cluster.wait_for_addresses(service, &[WEB]).await;
+    }
+    for server in &cluster.servers {
+        let own = json!({"Name": format!("own-{}", server.name), "Port": 80});
+        server
+            .put("/v1/agent/service/register", &own)
+            .await
+            .unwrap();
+    }
+    for server in &cluster.servers {
+        let service = format!("own-{}", server.name);
+        cluster.wait_for_addresses(&service, &[server.ip]).await;
+    }
+    for server in &cluster.servers {
+        assert_eq!(server.extended_errors("one").await, [] as [u16; 0]);
+    }
+    cluster.wait_for_same_catalog().await;
+}
+
+#[tokio::test]
+async fn a_bootstrap_logs_no_warning_even_if_the_first_server_has_to_wait() {
+    let (mut cluster, flags) = (
+        TestCluster::empty(),
+        ["-bootstrap-expect=3", SLOW_SUSPICION],
+    );
+    let first = cluster.add(1, &flags);
+    wait_until(async || first.metric("herald_local_sync_failures_total").await > Some(0)).await;
+    cluster.add(2, &flags);
+    cluster.add(3, &flags);
+    cluster.wait_for_leader().await;
+    for server in &cluster.servers {
+        // A busy machine may cause other warnings.
+        let log = server.log();
+        let warnings = [
+            "syncing to the catalog failed",
+            "rejected a Raft connection",
+        ];
+        assert!(!warnings.iter().any(|text| log.contains(text)), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn commands_from_common_guides_form_a_cluster_with_a_client() {
+    let ip = |number| loopback(number);
+    let spawn = |number: u8, server: bool, extra: String| {
+        let (name, directory) = (format!("guide{number}"), Directory::new());
+        let data = directory.0.join("data");
+        let arguments = [
+            "agent".to_owned(),
+            format!("--server={server}"),
+            extra,
+            format!("--node={name}"),
+            format!("--bind={}", ip(number)),
+            format!("--client={}", ip(number)),
+            format!("--data-dir={}", data.display()),
+        ];
+        // `--join ADDRESS` is typed as two arguments.
+        let words = arguments.iter().flat_map(|text| text.split(' '));
+        let words: Vec<_> = words.map(str::to_owned).collect();
+        Server::spawn(&name, ip(number), directory, &words)
+    };
+    let join = || format!("--join {}", ip(1));
+    let mut cluster = TestCluster::empty();
+    cluster
+        .servers
+        .push(spawn(1, true, "--bootstrap-expect=3".to_owned()));
+    let first = &cluster.servers[0];
+    wait_until(async || first.get("/v1/agent/self").await.is_ok()).await;
+    cluster.servers.push(spawn(2, true, join()));
+    cluster.servers.push(spawn(3, true, join()));
+    cluster.wait_for_leader().await;
+    cluster
+        .wait_for_voters(&["guide1", "guide2", "guide3"])
+        .await;
+    let client = spawn(4, false, join());
+    wait_until(async || client.get("/v1/agent/self").await.is_ok()).await;
+    let web = json!({"Name": "web", "Port": 80});
+    client
+        .put("/v1/agent/service/register", &web)
+        .await
+        .unwrap();
+    cluster.wait_for_addresses("web", &[ip(4)]).await;
+}
+
+#[tokio::test]
+async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
+    let mut cluster = TestCluster::empty();
+    cluster.add(1, &["-bootstrap-expect=2"]);
+    cluster.add(2, &["-bootstrap-expect=3"]);
+    let [first, second] = &*cluster.servers else {
+        panic!("there are two");
+    };
+    wait_until(async || first.log().contains("s2 has bootstrap_expect 3")).await;
+    wait_until(async || second.log().contains("s1 has bootstrap_expect 2")).await;
+    for server in &cluster.servers {
+        assert_eq!(server.leader().await, "");
+        assert_eq!(server.voters().await, []);
+        // No state was ever loaded, so the error is Not Ready (RFC 8914 §4.15).
+        assert_eq!(server.extended_errors("web").await, [14]);
+    }
+}
+
+#[tokio::test]
+async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.wait_for_leader().await;
+    cluster.servers[leader].register("web", WEB).await.unwrap();
+    cluster.add(4, &[]);
+    // The new server answers queries without being a voter.
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    cluster.add(5, &[]);
+    let all = ["s1", "s2", "s3", "s4", "s5"];
+    cluster.wait_for_voters(&all).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    let late = &cluster.servers[3];
+    late.register("late", WEB).await.unwrap();
+    cluster.wait_for_addresses("late", &[WEB]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn server_with_a_log_does_not_bootstrap_again() {
+    let mut cluster = TestCluster::empty();
+    cluster.add(1, &["-bootstrap-expect=1"]);
+    cluster.wait_for_leader().await;
+    let load = Load::start(&cluster).await;
+    load.wait_for_progress(&[0]).await;
+    let server = &mut cluster.servers[0];
+    server.register("web", WEB).await.unwrap();
+    server.kill();
+    server.start();
+    cluster.wait_for_leader().await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    load.wait_for_progress(&[0]).await;
+    load.finish(&cluster).await;
+    let log = cluster.servers[0].log();
+    assert!(log.contains("in a cluster already"), "{log}");
+}

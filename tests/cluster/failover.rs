@@ -1,0 +1,228 @@
+//! Servers that are killed, frozen and restarted under load.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use herald_base::clock;
+use herald_client::http::{Method, RequestError};
+
+use crate::support::cluster::{Server, TestCluster, wait_until};
+use crate::support::load::Load;
+
+const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+/// How long a leader is frozen: longer than the others need to declare it dead and elect a new one.
+const FREEZE_TIME: Duration = Duration::from_secs(10);
+
+/// Registers a service, retrying while there is no leader.
+async fn register(server: &Server, service: &str) {
+    wait_until(async || server.register(service, WEB).await.is_ok()).await;
+}
+
+/// Returns the index of a catalog read, or `None` if the read fails.
+async fn index(server: &Server, query: &str) -> Option<u64> {
+    let path = format!("/v1/catalog/services{query}");
+    let (headers, _) = server
+        .http()
+        .read::<Value>(Method::GET, &path, String::new())
+        .await
+        .ok()?;
+    headers["X-Consul-Index"].to_str().ok()?.parse().ok()
+}
+
+/// Returns the index of the first catalog read that succeeds.
+async fn first_index(server: &Server, query: &str) -> u64 {
+    let mut found = None;
+    wait_until(async || {
+        found = index(server, query).await;
+        found.is_some()
+    })
+    .await;
+    found.expect("it was waited for")
+}
+
+#[tokio::test]
+async fn killed_leader_is_replaced_and_dns_never_fails() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.wait_for_leader().await;
+    register(&cluster.servers[leader], "web").await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    cluster.servers[leader].kill();
+    let querying = async {
+        loop {
+            for server in cluster.running() {
+                assert_eq!(
+                    server.addresses("web").await,
+                    ["10.0.0.1"],
+                    "{}",
+                    server.name
+                );
+            }
+        }
+    };
+    let failover = async {
+        let next = cluster.wait_for_leader().await;
+        assert_ne!(next, leader);
+        for server in cluster.running() {
+            register(server, &format!("after-{}", server.name)).await;
+        }
+    };
+    tokio::select! {
+        () = failover => {}
+        () = querying => {}
+    }
+    let names: Vec<_> = cluster.running().map(|it| it.name.clone()).collect();
+    cluster.servers[leader].start();
+    for name in names {
+        cluster
+            .wait_for_addresses(&format!("after-{name}"), &[WEB])
+            .await;
+    }
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn cluster_recovers_everything_after_all_servers_are_killed() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    for number in 0..20 {
+        register(&cluster.servers[number % 3], &format!("web{number}")).await;
+    }
+    load.wait_for_progress(&[0, 1, 2]).await;
+    let voters = cluster.servers[0].voters().await;
+    let mut before = Vec::new();
+    for server in &cluster.servers {
+        before.push(index(server, "?stale").await.expect("it runs"));
+    }
+    let observed = index(&cluster.servers[0], "").await;
+    cluster.servers.iter_mut().for_each(Server::kill);
+    cluster.servers.iter_mut().for_each(Server::start);
+    for (server, before) in cluster.servers.iter().zip(before) {
+        let now = first_index(server, "?stale").await;
+        assert!(now >= before, "{}: {now} after {before}", server.name);
+    }
+    cluster.wait_for_leader().await;
+    for number in 0..20 {
+        cluster
+            .wait_for_addresses(&format!("web{number}"), &[WEB])
+            .await;
+    }
+    for server in &cluster.servers {
+        let now = first_index(server, "").await;
+        assert!(
+            Some(now) >= observed,
+            "{}: {now} after {observed:?}",
+            server.name
+        );
+        assert_eq!(server.voters().await, voters);
+    }
+    load.wait_for_progress(&[0, 1, 2]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn server_without_quorum_answers_from_its_persisted_state() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    // A server has persisted what it acknowledged, even just before the kill.
+    register(&cluster.servers[0], "web").await;
+    let seen = index(&cluster.servers[0], "?stale").await;
+    cluster.servers.iter_mut().for_each(Server::kill);
+    let alone = &mut cluster.servers[0];
+    alone.start();
+    wait_until(async || alone.try_addresses("web").await == Some(vec!["10.0.0.1".to_owned()]))
+        .await;
+    assert!(Some(first_index(alone, "?stale").await) >= seen);
+    // The answer is marked as Stale Answer (RFC 8914 §4.4).
+    assert_eq!(alone.extended_errors("web").await, [3]);
+    let acknowledged = load.acknowledged_by(0);
+    let before = clock::now();
+    let rejected = alone.register("more", WEB).await;
+    let Err(RequestError::Status { status, text }) = rejected else {
+        panic!("{rejected:?}");
+    };
+    assert_eq!((status.as_u16(), text.as_str()), (500, "No cluster leader"));
+    // The server waited for a leader before it failed the write.
+    assert!(before.elapsed() >= Duration::from_secs(1));
+    assert_eq!(load.acknowledged_by(0), acknowledged);
+    let stale = alone.get("/v1/catalog/service/web?stale").await.unwrap();
+    assert_eq!(stale[0]["Address"], "10.0.0.1");
+    assert_eq!(alone.addresses("web").await, ["10.0.0.1"]);
+    for server in cluster.servers.iter_mut().filter(|it| !it.is_running()) {
+        server.start();
+    }
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn rolling_restart_loses_nothing() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    for place in 0..3 {
+        register(&cluster.servers[place], &format!("before{place}")).await;
+        cluster.servers[place].terminate().await;
+        register(&cluster.servers[(place + 1) % 3], &format!("during{place}")).await;
+        cluster.servers[place].start();
+        cluster.wait_for_leader().await;
+        load.wait_for_progress(&[0, 1, 2]).await;
+    }
+    for place in 0..3 {
+        cluster
+            .wait_for_addresses(&format!("before{place}"), &[WEB])
+            .await;
+        cluster
+            .wait_for_addresses(&format!("during{place}"), &[WEB])
+            .await;
+    }
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn frozen_leader_becomes_a_follower_when_it_resumes() {
+    let cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.wait_for_leader().await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    let (frozen, frozen_at) = (&cluster.servers[leader], clock::monotonic());
+    frozen.signal(Signal::SIGSTOP);
+    let others: Vec<_> = (0..3).filter(|place| *place != leader).collect();
+    let old = format!("{}:8300", frozen.ip);
+    wait_until(async || {
+        let observed = cluster.servers[others[0]].leader().await;
+        !observed.is_empty() && observed != old
+    })
+    .await;
+    register(&cluster.servers[others[0]], "web").await;
+    while frozen_at.elapsed() < FREEZE_TIME {
+        load.wait_for_progress(&others).await;
+    }
+    // A queued read is the first thing the old leader sees when it resumes. It must not serve that
+    // read as the leader.
+    let known = index(&cluster.servers[others[0]], "").await;
+    let waking = async {
+        load.wait_for_progress(&others).await;
+        frozen.signal(Signal::SIGCONT);
+    };
+    let (first, ()) = tokio::join!(index(frozen, ""), waking);
+    assert!(
+        first.is_none() || first >= known,
+        "{first:?} after {known:?}"
+    );
+    cluster.wait_for_leader().await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    register(frozen, "awake").await;
+    cluster.wait_for_addresses("awake", &[WEB]).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    load.wait_for_progress(&[0, 1, 2]).await;
+    load.finish(&cluster).await;
+}

@@ -1,0 +1,299 @@
+//! Membership changes: servers that are removed, change address, or are rebuilt.
+
+use std::net::Ipv4Addr;
+
+use serde_json::{Value, json};
+
+use herald_client::http::Method;
+
+use crate::support::cluster::{Server, TestCluster, wait_until};
+use crate::support::load::Load;
+use crate::support::loopback;
+
+const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+
+/// Returns the ID of the server called `name`, as `server` knows it, or `None` while two have that
+/// name.
+async fn id_of(server: &Server, name: &str) -> Option<String> {
+    let configuration = server.get("/v1/operator/raft/configuration").await.ok()?;
+    let servers = configuration["Servers"].as_array()?;
+    let mut named = servers.iter().filter(|server| server["Node"] == name);
+    let (first, second) = (named.next()?, named.next());
+    let id = first["ID"].as_str().filter(|_| second.is_none());
+    id.map(str::to_owned)
+}
+
+#[tokio::test]
+async fn rebuilt_server_replaces_its_old_identity() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    let old = id_of(&cluster.servers[0], "s3").await;
+    let own = json!({"Name": "old", "Port": 80});
+    let path = "/v1/agent/service/register";
+    cluster.servers[2].put(path, &own).await.unwrap();
+    let ip = cluster.servers[2].ip;
+    cluster.wait_for_addresses("old", &[ip]).await;
+    let mut lost = cluster.servers.pop().expect("there are three");
+    lost.kill();
+    // The same name and address, with an empty disk.
+    cluster.add(3, &["-bootstrap-expect=3"]);
+    wait_until(async || {
+        let now = id_of(&cluster.servers[0], "s3").await;
+        now.is_some() && now != old
+    })
+    .await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    // The old machine's services are gone, and the new one can register its own.
+    cluster.wait_for_addresses("old", &[]).await;
+    let new = json!({"Name": "new", "Port": 80});
+    cluster.servers[2].put(path, &new).await.unwrap();
+    cluster.wait_for_addresses("new", &[ip]).await;
+    cluster.wait_for_leader().await;
+    load.wait_for_progress(&[0, 1]).await;
+    // The new server's vote counts: the cluster survives the loss of another server.
+    cluster.servers[0].kill();
+    let leader = cluster.wait_for_leader().await;
+    cluster.servers[leader].register("more", WEB).await.unwrap();
+    cluster.wait_for_addresses("more", &[WEB]).await;
+    load.wait_for_progress(&[1]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn cluster_survives_a_failure_after_replacing_a_server() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    cluster.servers[2].kill();
+    cluster.add(4, &[]);
+    // The dead server is removed when the new one is promoted.
+    cluster.wait_for_voters(&["s1", "s2", "s4"]).await;
+    cluster.servers[0].kill();
+    let leader = cluster.wait_for_leader().await;
+    cluster.servers[leader].register("more", WEB).await.unwrap();
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    cluster.wait_for_addresses("more", &[WEB]).await;
+}
+
+#[tokio::test]
+async fn five_servers_survive_three_successive_failures() {
+    let mut cluster = TestCluster::start(5).await;
+    cluster
+        .wait_for_voters(&["s1", "s2", "s3", "s4", "s5"])
+        .await;
+    let mut voters: Vec<_> = (1..=5).map(|number| format!("s{number}")).collect();
+    for death in 1..=3 {
+        // Kill the leader, which is the hardest case.
+        let leader = cluster.wait_for_leader().await;
+        cluster.servers[leader].kill();
+        let name = cluster.servers[leader].name.clone();
+        if death == 2 {
+            // Both dead servers are removed together; before and after that, one dead voter
+            // remains.
+            let running = cluster.running().map(|server| server.name.clone());
+            voters = running.collect();
+        }
+        let names: Vec<_> = voters.iter().map(String::as_str).collect();
+        cluster.wait_for_leader().await;
+        cluster.wait_for_voters(&names).await;
+        let leader = cluster.wait_for_leader().await;
+        let service = format!("without-{name}");
+        cluster.servers[leader]
+            .register(&service, WEB)
+            .await
+            .unwrap();
+        cluster.wait_for_addresses(&service, &[WEB]).await;
+    }
+}
+
+/// Runs `herald operator raft recover` on the server's data directory, and returns its output.
+fn recover(server: &Server, keep: &[&str]) -> String {
+    let data = server.directory.0.join("data");
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_herald"))
+        .args(["operator", "raft", "recover", "-data-dir"])
+        .arg(data)
+        .args(keep.iter().map(|id| format!("-keep={id}")))
+        .output()
+        .unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    String::from_utf8(text).unwrap()
+}
+
+#[tokio::test]
+async fn cluster_without_quorum_recovers_from_one_server() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    let first = id_of(&cluster.servers[0], "s1").await.unwrap();
+    let running = recover(&cluster.servers[0], &[&first]);
+    assert!(running.contains("is running: stop it first"), "{running}");
+    for server in &mut cluster.servers {
+        server.kill();
+    }
+    // The third one is lost.
+    cluster.servers.pop();
+    let kept = recover(&cluster.servers[0], &[&first]);
+    assert!(kept.contains("s1 goes on alone"), "{kept}");
+    let enters = recover(&cluster.servers[1], &[&first]);
+    assert!(enters.contains("enters the cluster of"), "{enters}");
+    for server in &mut cluster.servers {
+        server.start();
+    }
+    cluster.wait_for_leader().await;
+    cluster.servers[0].register("more", WEB).await.unwrap();
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    cluster.wait_for_addresses("more", &[WEB]).await;
+    cluster.add(4, &[]);
+    cluster.wait_for_voters(&["s1", "s2", "s4"]).await;
+}
+
+#[tokio::test]
+async fn recovery_with_an_unknown_server_or_several_changes_nothing() {
+    let mut cluster = TestCluster::start(1).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    let own = id_of(&cluster.servers[0], "s1").await.unwrap();
+    cluster.servers[0].kill();
+    let unknown = "11111111-2222-3333-4444-555555555555";
+    let rejected = recover(&cluster.servers[0], &[unknown]);
+    let text = format!("no server {unknown} is in this server's cluster: nothing was changed");
+    assert!(rejected.contains(&text), "{rejected}");
+    let rejected = recover(&cluster.servers[0], &[&own, unknown]);
+    assert!(rejected.contains("-keep takes one server"), "{rejected}");
+    // The server restarts as if no recovery had been attempted.
+    cluster.servers[0].start();
+    cluster.wait_for_leader().await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+}
+
+#[tokio::test]
+async fn server_that_changes_address_is_updated_in_raft() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    cluster.servers[2].kill();
+    let new_ip = loopback(33);
+    cluster.servers[2].start_at(new_ip);
+    let moved = ("s3".to_owned(), format!("{new_ip}:8300"));
+    wait_until(async || {
+        for server in &cluster.servers {
+            if !server.voters().await.contains(&moved) {
+                return false;
+            }
+        }
+        true
+    })
+    .await;
+    cluster.wait_for_leader().await;
+    cluster.servers[2].register("moved", WEB).await.unwrap();
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    cluster.wait_for_addresses("moved", &[WEB]).await;
+    // The load only knows the third server's old address.
+    load.wait_for_progress(&[0, 1]).await;
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn servers_that_all_return_at_other_addresses_find_each_other() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    for server in &mut cluster.servers {
+        server.kill();
+    }
+    // The log has none of these addresses, and there is no leader to record them.
+    let targets: Vec<_> = (31..=33).map(loopback).collect();
+    for (server, ip) in cluster.servers.iter_mut().zip(&targets) {
+        server.set_retry_join(&targets);
+        server.start_at(*ip);
+    }
+    let moved = |server: &Server| (server.name.clone(), format!("{}:8300", server.ip));
+    let expected: Vec<_> = cluster.servers.iter().map(moved).collect();
+    wait_until(async || cluster.servers[0].voters().await == expected).await;
+    let leader = cluster.wait_for_leader().await;
+    cluster.servers[leader].register("more", WEB).await.unwrap();
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    cluster.wait_for_addresses("more", &[WEB]).await;
+}
+
+#[tokio::test]
+async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
+    // Leaving the WAN pool would add three seconds to each leave.
+    let flags = "-hcl=ports { serf_wan = -1 } performance { leave_drain_time = \"1s\" }";
+    let mut cluster = TestCluster::start_with(3, &[flags]).await;
+    let load = Load::start(&cluster).await;
+    let mut targets = vec![0, 1, 2];
+    for left in ["two", "one"] {
+        let leader = cluster.wait_for_leader().await;
+        let mut server = cluster.servers.remove(leader);
+        targets.remove(leader);
+        server.mark_down();
+        server.put("/v1/agent/leave", &Value::Null).await.unwrap();
+        server.wait_for_exit().await;
+        let names: Vec<_> = cluster.servers.iter().map(|it| &*it.name).collect();
+        cluster.wait_for_voters(&names).await;
+        cluster.wait_for_leader().await;
+        cluster.servers[0].register(left, WEB).await.unwrap();
+        cluster.wait_for_addresses(left, &[WEB]).await;
+        load.wait_for_progress(&targets).await;
+    }
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn leaving_learner_does_not_log_a_missing_leader() {
+    let mut cluster = TestCluster::start(1).await;
+    cluster.servers[0].register("web", WEB).await.unwrap();
+    cluster.add(2, &[]);
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    let mut spare = cluster.servers.remove(1);
+    spare.put("/v1/agent/leave", &Value::Null).await.unwrap();
+    spare.wait_for_exit().await;
+    let log = spare.log();
+    assert!(!log.contains("no server leads"), "{log}");
+}
+
+#[tokio::test]
+async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    cluster.servers[2].kill();
+    let leader = cluster.wait_for_leader().await;
+    let failed = async || {
+        let members = cluster.servers[leader].get("/v1/agent/members").await;
+        let members = members.unwrap();
+        let mut members = members.as_array().unwrap().iter();
+        members.any(|member| member["Name"] == "s3" && member["Status"] == 4)
+    };
+    wait_until(failed).await;
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    let address = format!("{}:8300", cluster.servers[2].ip);
+    let path = format!("/v1/operator/raft/peer?address={address}");
+    let mut interrupted = false;
+    wait_until(async || {
+        // With two voters left, a stall of either costs the leader its lease for a moment.
+        let leader = &cluster.servers[cluster.wait_for_leader().await];
+        let Err(error) = leader
+            .http()
+            .write(Method::DELETE, &path, &json!(null))
+            .await
+        else {
+            return true;
+        };
+        let text = error.to_string();
+        let is_transient = text.contains("is not the leader") || text.contains("in progress");
+        interrupted |= is_transient;
+        // The next leader completes a removal that was interrupted.
+        assert!(
+            is_transient || interrupted && text.contains("not found"),
+            "{text}"
+        );
+        !is_transient
+    })
+    .await;
+    cluster.wait_for_voters(&["s1", "s2"]).await;
+    load.wait_for_progress(&[0, 1]).await;
+    load.finish(&cluster).await;
+}

@@ -1,0 +1,214 @@
+//! Unreachable marks: which instances are returned after an agent dies, before gossip has declared
+//! it dead.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use herald_base::clock;
+
+use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
+use crate::support::network::{Network, Partition};
+
+/// The metric that counts unreachable nodes.
+const UNREACHABLE_METRIC: &str = "herald_catalog_nodes_doubted";
+
+async fn register(agent: &Server, service: &str) {
+    let body = json!({"Name": service, "Port": 80});
+    wait_until(async || agent.put("/v1/agent/service/register", &body).await.is_ok()).await;
+}
+
+/// Returns the node name of each row at `path`.
+async fn nodes(agent: &Server, path: &str) -> Vec<String> {
+    let rows = agent.get(path).await.unwrap_or_default();
+    let rows = rows.as_array().cloned().unwrap_or_default();
+    let name = |row: &Value| row["Node"]["Node"].as_str().unwrap_or_default().to_owned();
+    rows.iter().map(name).collect()
+}
+
+#[tokio::test]
+async fn dead_agent_leaves_answers_before_gossip_notices_and_returns_immediately() {
+    let cluster = TestCluster::with_slow_suspicion().await;
+    let mut one = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
+    let two = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
+    register(&one, "web").await;
+    register(&two, "web").await;
+    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+    wait_until(async || two.addresses("web").await.len() == 2).await;
+
+    let started = clock::now();
+    one.kill();
+    cluster.wait_for_addresses("web", &[two.ip]).await;
+    wait_until(async || two.addresses("web").await == [two.ip.to_string()]).await;
+    let took = started.elapsed();
+    assert!(took < Duration::from_secs(5), "{took:?}");
+    for agent in cluster.running().chain([&two]) {
+        assert_eq!(nodes(agent, "/v1/health/service/web?passing").await, ["c2"]);
+        // An unfiltered read still lists the node, since it has not been declared dead.
+        assert_eq!(nodes(agent, "/v1/health/service/web").await.len(), 2);
+        let members = agent.get("/v1/agent/members").await.unwrap();
+        let members = members.as_array().cloned().unwrap_or_default();
+        let dead = members.iter().find(|member| member["Name"] == "c1");
+        assert_eq!(dead.map(|member| member["Status"].clone()), Some(json!(1)));
+    }
+    let server = &cluster.servers[0];
+    let explained = server.get("/v1/dns/explain?name=web.service.consul").await;
+    let explained = explained.unwrap().to_string();
+    assert!(explained.contains("doubted"), "{explained}");
+    assert_eq!(server.metric(UNREACHABLE_METRIC).await, Some(1));
+
+    one.start();
+    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+    wait_until(async || server.metric(UNREACHABLE_METRIC).await == Some(0)).await;
+}
+
+#[tokio::test]
+async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() {
+    let cluster = TestCluster::with_slow_suspicion().await;
+    let mut one = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
+    register(&one, "web").await;
+    cluster.wait_for_addresses("web", &[one.ip]).await;
+    one.kill();
+    let server = &cluster.servers[0];
+    wait_until(async || {
+        assert_eq!(server.addresses("web").await, [one.ip.to_string()]);
+        server.metric(UNREACHABLE_METRIC).await == Some(1)
+    })
+    .await;
+    let all = nodes(server, "/v1/health/service/web?passing").await;
+    assert_eq!(all, ["c1"]);
+    one.start();
+    wait_until(async || {
+        assert_eq!(server.addresses("web").await, [one.ip.to_string()]);
+        server.metric(UNREACHABLE_METRIC).await == Some(0)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn frozen_agent_leaves_answers_once_most_servers_cannot_reach_it() {
+    let cluster = TestCluster::with_slow_suspicion().await;
+    let one = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
+    let two = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
+    register(&one, "web").await;
+    register(&two, "web").await;
+    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+    // The process is frozen, but its host's kernel still responds where it can.
+    one.signal(Signal::SIGSTOP);
+    cluster.wait_for_addresses("web", &[two.ip]).await;
+    one.signal(Signal::SIGCONT);
+    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+}
+
+/// Starts three servers, and a client agent with an instance of `web` on each remaining machine.
+async fn start_datacenter(network: &Network, machines: u8) -> (TestCluster, Vec<Server>) {
+    let cluster = network.cluster_with(3, &[SLOW_SUSPICION]).await;
+    let start = |number| network.start(number, &[SLOW_SUSPICION.to_owned()]);
+    let clients: Vec<_> = (4..=machines).map(start).collect();
+    for client in &clients {
+        register(client, "web").await;
+    }
+    cluster
+        .wait_for_addresses("web", &addresses(&clients))
+        .await;
+    (cluster, clients)
+}
+
+fn addresses(agents: &[Server]) -> Vec<Ipv4Addr> {
+    agents.iter().map(|agent| agent.ip).collect()
+}
+
+/// Returns whether `agent` considers all members alive.
+async fn sees_all_alive(agent: &Server) -> bool {
+    let members = agent.get("/v1/agent/members").await.unwrap();
+    members
+        .as_array()
+        .unwrap()
+        .iter()
+        .all(|it| it["Status"] == 1)
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn a_machine_whose_packets_are_dropped_leaves_the_answers_and_returns() {
+    let network = Network::new("vanished", 5);
+    let (cluster, clients) = start_datacenter(&network, 5).await;
+    wait_until(async || clients[1].addresses("web").await.len() == 2).await;
+    network.partition(3, Partition::Full);
+    cluster.wait_for_addresses("web", &[clients[1].ip]).await;
+    wait_until(async || clients[1].addresses("web").await.len() == 1).await;
+    assert!(sees_all_alive(&cluster.servers[0]).await);
+    network.heal(3);
+    cluster
+        .wait_for_addresses("web", &addresses(&clients))
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn lost_rack_with_the_leader_leaves_answers_except_for_services_only_it_runs() {
+    let network = Network::new("rack", 9);
+    let (cluster, clients) = start_datacenter(&network, 9).await;
+    let (rack, others) = clients.split_at(4);
+    for client in rack {
+        register(client, "db").await;
+    }
+    cluster.wait_for_addresses("db", &addresses(rack)).await;
+    let leader = cluster.wait_for_leader().await;
+    let indexes = [leader, 3, 4, 5, 6];
+    for index in indexes {
+        network.partition(index, Partition::Full);
+    }
+    for server in [1, 2].map(|step| &cluster.servers[(leader + step) % 3]) {
+        wait_until(async || {
+            assert!(!server.addresses("db").await.is_empty());
+            server.metric(UNREACHABLE_METRIC).await == Some(5)
+        })
+        .await;
+        let mut web = server.addresses("web").await;
+        web.sort();
+        assert_eq!(web, [0, 1].map(|index| others[index].ip.to_string()));
+        assert_eq!(server.addresses("db").await.len(), 4);
+    }
+    for index in indexes {
+        network.heal(index);
+    }
+    cluster
+        .wait_for_addresses("web", &addresses(&clients))
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
+    // With only gossip partitioned, the leader could still commit unreachable marks.
+    for cut in [Partition::Full, Partition::Gossip] {
+        let network = Network::new("lonely", 5);
+        let cluster = network.cluster_of(3).await;
+        let clients = [4, 5].map(|number| network.client(number));
+        let leader = cluster.wait_for_leader().await;
+        let isolated = &cluster.servers[leader];
+        for client in &clients {
+            register(client, "web").await;
+        }
+        cluster
+            .wait_for_addresses("web", &addresses(&clients))
+            .await;
+        let logged = isolated.log().len();
+        network.partition(leader, cut);
+        // All probe rounds are over once gossip has declared the four others dead.
+        wait_until(async || {
+            assert_eq!(isolated.addresses("web").await.len(), 2, "{cut:?}");
+            let members = isolated.get("/v1/agent/members").await.unwrap();
+            let members = members.as_array().unwrap().iter();
+            members.filter(|it| it["Status"] == 1).count() == 1
+        })
+        .await;
+        assert!(
+            !isolated.log()[logged..].contains("is marked unreachable"),
+            "{cut:?}"
+        );
+    }
+}

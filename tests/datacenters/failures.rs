@@ -1,0 +1,236 @@
+//! A remote datacenter whose servers die, freeze and recover.
+
+use nix::sys::signal::Signal;
+
+use super::*;
+
+const NAMES: [&str; 2] = ["web.service.dc2.consul A", "new.service.dc2.consul A"];
+
+#[tokio::test]
+async fn remote_read_retries_on_the_next_server() {
+    let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 3, &[]));
+    join(&[&dc1, &dc2]).await;
+    let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
+    // Each server fails once, so the one in use does too.
+    for (position, signal) in [
+        (0, Signal::SIGKILL),
+        (1, Signal::SIGSTOP),
+        (2, Signal::SIGKILL),
+    ] {
+        let other = (position + 1) % 3;
+        dc2.servers[other]
+            .put("/v1/kv/k", &json!(position))
+            .await
+            .unwrap();
+        dc2.wait_for_same_catalog().await;
+        let index = &client.get("/v1/kv/k?dc=dc2").await.unwrap()[0]["ModifyIndex"];
+        let path = format!("/v1/kv/k?dc=dc2&stale&index={index}");
+        let fail_and_write = async {
+            wait_until(async || client.metric("herald_http_blocked_reads").await == Some(1)).await;
+            dc2.servers[position].signal(signal);
+            server.get("/v1/catalog/nodes?dc=dc2&stale").await.unwrap();
+            wait_until(async || {
+                dc2.servers[other]
+                    .put("/v1/kv/k", &json!("new"))
+                    .await
+                    .is_ok()
+            })
+            .await;
+        };
+        let (woken, ()) = tokio::join!(client.get(&path), fail_and_write);
+        assert_eq!(woken.unwrap()[0]["Value"], "Im5ldyI=");
+        dc2.servers[position].kill();
+        dc2.servers[position].start();
+        dc2.wait_for_leader().await;
+        dc2.wait_for_voters(&["s21", "s22", "s23"]).await;
+    }
+}
+
+#[tokio::test]
+async fn call_does_not_loop_when_another_datacenter_took_over_the_address() {
+    let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
+    join(&[&dc1, &dc2]).await;
+    dc2.servers[0].kill();
+    let successor = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
+    let successor = &successor.servers[0];
+    successor
+        .put(
+            &format!("/v1/agent/join/{}:8302?wan=1", dc1.servers[0].ip),
+            &Value::Null,
+        )
+        .await
+        .unwrap();
+    wait_until(async || {
+        successor
+            .get("/v1/catalog/datacenters")
+            .await
+            .unwrap()
+            .as_array()
+            .unwrap()
+            .len()
+            == 3
+    })
+    .await;
+    let error = successor
+        .put("/v1/kv/k?dc=dc2", &json!(1))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("the server at that address belongs to dc4"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn watched_names_outlive_their_datacenter_and_others_are_servfail() {
+    let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
+    join(&[&dc1, &dc2]).await;
+    let client = client(&dc1, &[]).await;
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    let gone = json!({"Node": "vm", "Address": "10.1.0.1",
+        "Service": {"Service": "gone", "Meta": {"dns-failover": "dc2"}}});
+    client.put("/v1/catalog/register", &gone).await.unwrap();
+    client
+        .put("/v1/catalog/deregister", &json!({"Node": "vm"}))
+        .await
+        .unwrap();
+    let both = async |agent: &Server| {
+        [
+            query_summary(agent, NAMES[0]).await,
+            query_summary(agent, NAMES[1]).await,
+        ]
+    };
+    for agent in [&dc1.servers[0], &client] {
+        assert_eq!(both(agent).await, ["NOERROR 10.2.0.1", "NXDOMAIN"]);
+        assert_eq!(
+            query_summary(agent, "gone.service.consul A").await,
+            "NXDOMAIN"
+        );
+    }
+    dc2.servers[0].kill();
+    for agent in [&dc1.servers[0], &client] {
+        wait_until(async || query_summary(agent, NAMES[0]).await == "NOERROR 10.2.0.1 EDE3").await;
+        assert_eq!(query_summary(agent, NAMES[1]).await, "SERVFAIL EDE22");
+        assert_eq!(
+            query_summary(agent, "gone.service.consul A").await,
+            "NXDOMAIN EDE19"
+        );
+        assert!(
+            read_error(agent, "/v1/catalog/nodes?dc=dc2")
+                .await
+                .contains("connection refused")
+        );
+        assert_eq!(
+            query_summary(agent, "s11.node.consul A").await,
+            format!("NOERROR {}", dc1.servers[0].ip)
+        );
+    }
+    dc2.servers[0].start();
+    for agent in [&dc1.servers[0], &client] {
+        wait_until(async || both(agent).await == ["NOERROR 10.2.0.1", "NXDOMAIN"]).await;
+    }
+
+    // A server that starts while the remote datacenter is down still knows about it.
+    dc2.servers[0].kill();
+    dc1.servers[0].terminate().await;
+    dc1.servers[0].start();
+    dc1.wait_for_leader().await;
+    assert_eq!(
+        query_summary(&dc1.servers[0], NAMES[0]).await,
+        "SERVFAIL EDE22"
+    );
+}
+
+/// Returns the WAN members that `server` considers failed.
+async fn failed_wan_members(server: &Server) -> Vec<String> {
+    let members = server.get("/v1/agent/members?wan=1").await.unwrap();
+    let members = members.as_array().unwrap().iter();
+    let failed = members.filter(|member| member["Status"] == 4);
+    failed
+        .map(|it| it["Name"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+async fn restart(cluster: &mut TestCluster) {
+    cluster.servers[0].terminate().await;
+    cluster.servers[0].start();
+    cluster.wait_for_leader().await;
+}
+
+/// Starts two datacenters, stops the second, and waits until the first considers it failed.
+async fn one_of_two_failed() -> (TestCluster, TestCluster) {
+    let fast_probes = [r#"-hcl=gossip_wan { probe_interval = "200ms" probe_timeout = "100ms" }"#];
+    let (dc1, mut dc2) = tokio::join!(
+        datacenter(1, 1, &fast_probes),
+        datacenter(2, 1, &fast_probes)
+    );
+    join(&[&dc1, &dc2]).await;
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    dc2.servers[0].terminate().await;
+    wait_until(async || failed_wan_members(&dc1.servers[0]).await == ["s21.dc2"]).await;
+    (dc1, dc2)
+}
+
+#[tokio::test]
+async fn failed_datacenter_is_remembered_across_restarts_until_force_leave() {
+    let (mut dc1, _dc2) = one_of_two_failed().await;
+    for _ in 0..2 {
+        restart(&mut dc1).await;
+        assert_eq!(
+            query_summary(&dc1.servers[0], NAMES[0]).await,
+            "SERVFAIL EDE22"
+        );
+        assert_eq!(failed_wan_members(&dc1.servers[0]).await, ["s21.dc2"]);
+    }
+    let force = "/v1/agent/force-leave/s21.dc2?wan=1";
+    dc1.servers[0].put(force, &Value::Null).await.unwrap();
+    restart(&mut dc1).await;
+    // Just after the election the answer is still marked as stale.
+    wait_until(async || query_summary(&dc1.servers[0], NAMES[0]).await == "NXDOMAIN").await;
+}
+
+#[tokio::test]
+async fn wan_heals_after_both_sides_restart_separately() {
+    let (mut dc1, mut dc2) = one_of_two_failed().await;
+    dc1.servers[0].terminate().await;
+    dc2.servers[0].start();
+    dc2.wait_for_leader().await;
+    wait_until(async || failed_wan_members(&dc2.servers[0]).await == ["s11.dc1"]).await;
+    restart(&mut dc2).await;
+    dc1.servers[0].start();
+    dc1.wait_for_leader().await;
+    wait_until(async || query_summary(&dc1.servers[0], NAMES[0]).await == "NOERROR 10.2.0.1").await;
+    wait_until(async || failed_wan_members(&dc2.servers[0]).await.is_empty()).await;
+}
+
+#[tokio::test]
+async fn saved_members_expire_and_a_file_without_tags_still_names_its_datacenters() {
+    let mut dc1 = datacenter(1, 1, &[]).await;
+    let server = &mut dc1.servers[0];
+    server.terminate().await;
+    let saved = |datacenter: &str, hours: u64| {
+        let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
+            "versions": [1, 5, 2, 2, 5, 4],
+            "failed_at": herald_base::clock::since_epoch().as_secs() - hours * 3_600});
+        format!("member: {}\n", json!([format!("s.{datacenter}"), member]))
+    };
+    let lines = [
+        saved("recent", 71),
+        saved("expired", 73),
+        "alive: s.bare 127.0.0.1:1\n".to_owned(),
+    ];
+    server
+        .directory
+        .write("data/serf/remote.snapshot", &lines.concat());
+    server.start();
+    dc1.wait_for_leader().await;
+    let server = &dc1.servers[0];
+    wait_until(async || failed_wan_members(server).await == ["s.bare", "s.recent"]).await;
+    let error = read_error(server, "/v1/catalog/nodes?dc=bare").await;
+    assert!(error.contains("no server currently reachable"), "{error}");
+    assert_eq!(
+        query_summary(server, "web.service.bare.consul A").await,
+        "SERVFAIL EDE22"
+    );
+}

@@ -1,0 +1,132 @@
+//! A Consul agent that only does discovery logs no warnings or errors.
+
+use serde_json::json;
+
+use super::{is_control, pair, wait_within};
+
+/// Warnings that are expected whichever kind the peer is.
+const EXPECTED_WARNINGS: &[&str] = &[
+    // herald's catalog is in memory.
+    "State is not kept yet",
+    // The states of the service's check.
+    "Check is now critical",
+    "Check is now warning",
+];
+
+/// Returns the unexpected warnings and errors in a log.
+fn unexpected_warnings(log: &str) -> Vec<&str> {
+    let warnings = log
+        .lines()
+        .filter(|line| line.contains("[WARN]") || line.contains("[ERROR]"));
+    warnings
+        .filter(|line| {
+            !EXPECTED_WARNINGS
+                .iter()
+                .any(|expected| line.contains(expected))
+        })
+        .collect()
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn agent_logs_no_warnings_during_a_normal_run() {
+    let pair = pair().await;
+    pair.register(
+        json!({"ID": "web-1", "Name": "web", "Address": "10.1.0.1", "Port": 80,
+        "Check": {"CheckID": "beat", "TTL": "1h"}}),
+    )
+    .await;
+    for state in ["pass", "warn", "fail", "pass"] {
+        pair.put_ok(&format!("/v1/agent/check/{state}/beat")).await;
+    }
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
+        .await;
+    for path in [
+        "/v1/health/service/web",
+        "/v1/health/service/web?cached",
+        "/v1/health/service/web?stale",
+        "/v1/health/state/any",
+        "/v1/catalog/nodes",
+        "/v1/catalog/datacenters",
+        "/v1/status/leader",
+        "/v1/coordinate/nodes",
+    ] {
+        assert_eq!(pair.agent.get(path).await.status, 200, "{path}");
+    }
+    let index = pair.agent.get("/v1/health/service/web").await.index();
+    let waiting = format!("/v1/health/service/web?index={index}&wait=1s");
+    assert_eq!(pair.agent.get(&waiting).await.index(), index);
+    for question in ["web.service.consul SRV", "c.node.consul A", "consul NS"] {
+        pair.agent.query(question).await;
+    }
+    pair.put_ok("/v1/agent/maintenance?enable=true").await;
+    pair.put_ok("/v1/agent/maintenance?enable=false").await;
+    pair.put_ok("/v1/agent/service/deregister/web-1").await;
+    pair.wait_for_count("web", "", 0).await;
+    // Wait until the agent has also sent its coordinate.
+    wait_within(
+        60,
+        "the agent has a coordinate in the catalog",
+        async || pair.server.get("/v1/coordinate/node/c").await.status == 200,
+    )
+    .await;
+    let log = pair.agent.process.log();
+    assert!(
+        log.contains("Synced service"),
+        "the agent's log was captured"
+    );
+    // The agent starts without a server, and logs sync failures until it finds one.
+    let (_, log) = log.split_once("adding server").unwrap();
+    assert_eq!(unexpected_warnings(log), Vec::<&str>::new());
+    if !is_control() {
+        assert_eq!(
+            unexpected_warnings(&pair.server.process.log()),
+            Vec::<&str>::new()
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn anti_entropy_finds_services_in_sync_and_rewrites_none() {
+    let mut pair = pair().await;
+    let services = [
+        json!({"Name": "plain", "Port": 80}),
+        json!({"Name": "empty", "Tags": [], "Meta": {}}),
+        json!({"Name": "native", "Connect": {"Native": true}}),
+        json!({"Name": "open", "EnableTagOverride": true, "Check": {"TTL": "1h"}}),
+        json!({"Name": "proxy", "Kind": "connect-proxy", "Port": 21_000, "Proxy": {
+            "DestinationServiceName": "plain", "Config": {"limit": 3, "name": "x"},
+            "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}],
+        }}),
+    ];
+    for service in &services {
+        pair.register(service.clone()).await;
+    }
+    let index = async |pair: &super::Pair, service: &serde_json::Value| {
+        let name = service["Name"].as_str().unwrap();
+        pair.wait_for_count(name, "", 1).await;
+        let path = format!("/v1/health/service/{name}");
+        pair.server.get(&path).await.json()[0]["Service"]["ModifyIndex"].clone()
+    };
+    let mut written = Vec::new();
+    for service in &services {
+        written.push(index(&pair, service).await);
+    }
+    // After a restart, the agent compares all its persisted services with the server's catalog.
+    pair.agent.process.kill().unwrap();
+    let before = pair.agent.process.log().len();
+    pair.agent.restart().await;
+    super::join(&pair.agent, pair.server.address).await;
+    wait_within(60, "every service was compared", async || {
+        let log = pair.agent.process.log();
+        log[before..].matches("Service in sync").count() >= services.len()
+            || log[before..].contains("Synced service")
+    })
+    .await;
+    let log = pair.agent.process.log();
+    assert!(!log[before..].contains("Synced service"));
+    for (service, before) in services.iter().zip(&written) {
+        assert_eq!(index(&pair, service).await, *before, "{service}");
+    }
+}

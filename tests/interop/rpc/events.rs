@@ -1,0 +1,70 @@
+//! User events and member lists, in both directions.
+
+use serde_json::{Value, json};
+
+use super::{pair, wait_within};
+use crate::interop::agents::HttpAgent;
+use crate::support::loopback;
+
+/// Waits until `agent` lists an event with this name, and returns its payload in base64.
+async fn wait_for_event(agent: &HttpAgent, name: &str) -> Value {
+    let mut payload = Value::Null;
+    wait_within(15, &format!("an event {name} is heard"), async || {
+        let listed = agent.get(&format!("/v1/event/list?name={name}")).await;
+        let first = listed.json()[0].clone();
+        payload = first["Payload"].clone();
+        first["Name"] == name
+    })
+    .await;
+    payload
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn events_go_both_ways() {
+    let pair = pair().await;
+    let fired = pair.agent.run(&["event", "-name=deploy", "now"]).await;
+    assert_eq!(fired.code, 0, "{}{}", fired.out, fired.err);
+    assert_eq!(wait_for_event(&pair.server, "deploy").await, "bm93");
+    assert_eq!(wait_for_event(&pair.agent, "deploy").await, "bm93");
+    let path = "/v1/event/fire/drain?node=%5Ec$";
+    let fired = pair.agent.put(path, &Value::Null).await;
+    assert_eq!(fired.status, 200, "{}", fired.text());
+    assert_eq!(fired.json()["NodeFilter"], "^c$");
+    // The filter matches only the agent, so the server does not list this event.
+    assert_eq!(wait_for_event(&pair.agent, "drain").await, Value::Null);
+    let path = "/v1/event/fire/back";
+    let fired = pair.server.put(path, &json!("it is")).await;
+    assert_eq!(fired.status, 200, "{}", fired.text());
+    assert_eq!(wait_for_event(&pair.agent, "back").await, "Iml0IGlzIg==");
+    let heard = pair.server.get("/v1/event/list?name=drain").await.json();
+    assert_eq!(heard, json!([]));
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn each_lists_the_other_as_a_member() {
+    let pair = pair().await;
+    let expected = [
+        ["c", &format!("{}:8301", loopback(2)), "alive", "client"],
+        ["h", &format!("{}:8301", loopback(1)), "alive", "server"],
+    ];
+    for agent in [&pair.agent, &pair.server] {
+        let listed = agent.run(&["members"]).await;
+        assert_eq!(listed.code, 0, "{}", listed.err);
+        for row in expected {
+            let mut lines = listed.out.lines();
+            let line = lines.find(|line| line.split_whitespace().take(4).eq(row));
+            assert!(line.is_some(), "{row:?} is not in\n{}", listed.out);
+        }
+    }
+    // The agent reports that it knows one server.
+    let own = pair.agent.get("/v1/agent/self").await.json();
+    assert_eq!(own["Stats"]["consul"]["known_servers"], "1");
+    let info = pair.agent.run(&["catalog", "nodes"]).await;
+    assert_eq!(info.code, 0, "{}", info.err);
+    assert_eq!(info.out.lines().count(), 3, "{}", info.out);
+    let rtt = pair.agent.run(&["catalog", "services", "-tags"]).await;
+    assert_eq!(rtt.code, 0, "{}", rtt.err);
+    assert!(rtt.out.starts_with("consul"), "{}", rtt.out);
+}

@@ -1,0 +1,205 @@
+//! Maintenance, deregistration, leave, failure and restart of the agent and of its server.
+
+use serde_json::{Value, json};
+
+use super::{Pair, pair, wait_within};
+use crate::interop::agents::{Agent as _, wait_for_status, wait_until_persisted};
+use crate::support::loopback;
+
+/// Registers an instance of `web` with a passing TTL check.
+async fn register(pair: &Pair, number: u8) {
+    pair.register(json!({
+        "ID": format!("web-{number}"), "Name": "web", "Address": format!("10.1.0.{number}"),
+        "Port": 8080, "Check": {"TTL": "1h"}
+    }))
+    .await;
+    // A reported check status survives a restart of the agent; an initial status does not.
+    pair.put_ok(&format!("/v1/agent/check/pass/service:web-{number}"))
+        .await;
+}
+
+/// Returns the IDs of all checks that the server has for the agent's node.
+async fn checks(pair: &Pair) -> Vec<String> {
+    let checks = pair.server.get("/v1/health/node/c").await.json();
+    let checks = checks.as_array().unwrap().iter();
+    checks
+        .map(|check| check["CheckID"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+/// Returns the status of the agent's `serfHealth` check.
+async fn serf_health(pair: &Pair) -> Value {
+    let checks = pair.server.get("/v1/health/node/c").await.json();
+    let mut checks = checks.as_array().unwrap().iter();
+    let found = checks.find(|check| check["CheckID"] == "serfHealth");
+    found.map_or(Value::Null, |check| check["Status"].clone())
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn maintenance_removes_and_restores_a_service_or_the_node() {
+    let pair = pair().await;
+    register(&pair, 1).await;
+    register(&pair, 2).await;
+    let question = "web.service.consul A";
+    let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
+    pair.wait_for_records(question, both).await;
+    let path = "/v1/agent/service/maintenance/web-1";
+    pair.put_ok(&format!("{path}?enable=true&reason=upgrade"))
+        .await;
+    pair.wait_for_records(question, &["10.1.0.2"]).await;
+    let critical = pair.server.get("/v1/health/state/critical").await.json();
+    assert_eq!(critical[0]["CheckID"], "_service_maintenance:web-1");
+    assert_eq!(critical[0]["Notes"], "upgrade");
+    assert_eq!(critical[0]["ServiceName"], "web");
+    pair.put_ok(&format!("{path}?enable=false")).await;
+    pair.wait_for_records(question, both).await;
+    let finished = pair.agent.run(&["maint", "-enable", "-reason=disk"]).await;
+    assert_eq!(finished.code, 0, "{}", finished.err);
+    pair.wait_for_no_eligible_instances(question).await;
+    assert!(checks(&pair).await.contains(&"_node_maintenance".into()));
+    let finished = pair.agent.run(&["maint", "-disable"]).await;
+    assert_eq!(finished.code, 0, "{}", finished.err);
+    pair.wait_for_records(question, both).await;
+    assert!(!checks(&pair).await.contains(&"_node_maintenance".into()));
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn deregistration_and_leave_remove_catalog_entries() {
+    let mut pair = pair().await;
+    register(&pair, 1).await;
+    register(&pair, 2).await;
+    let check = json!({"ID": "disk", "Name": "disk", "TTL": "1h", "Status": "passing"});
+    let added = pair.agent.put("/v1/agent/check/register", &check).await;
+    assert_eq!(added.status, 200, "{}", added.text());
+    let more = json!({"ID": "extra", "Name": "extra", "TTL": "1h", "Status": "passing",
+        "ServiceID": "web-2"});
+    let added = pair.agent.put("/v1/agent/check/register", &more).await;
+    assert_eq!(added.status, 200, "{}", added.text());
+    pair.put_ok("/v1/agent/check/pass/extra").await;
+    let question = "web.service.consul A";
+    pair.wait_for_records(question, &["10.1.0.1", "10.1.0.2"])
+        .await;
+    wait_within(10, "all checks are there", async || {
+        checks(&pair).await.len() == 5
+    })
+    .await;
+    pair.put_ok("/v1/agent/check/deregister/disk").await;
+    pair.put_ok("/v1/agent/service/deregister/web-1").await;
+    pair.wait_for_records(question, &["10.1.0.2"]).await;
+    wait_within(10, "their checks are gone", async || {
+        let mut left = checks(&pair).await;
+        left.sort();
+        left == ["extra", "serfHealth", "service:web-2"]
+    })
+    .await;
+    let left = pair.agent.run(&["leave"]).await;
+    assert_eq!(left.code, 0, "{}", left.err);
+    wait_for_status(&pair.server, "c", "left").await;
+    wait_within(15, "the node is gone", async || {
+        !pair.server.has_node("c").await
+    })
+    .await;
+    pair.wait_for_records(question, &[]).await;
+    pair.wait_for_records("c.node.consul A", &[]).await;
+    let services = pair.server.get("/v1/catalog/services").await.json();
+    assert_eq!(services["web"], Value::Null);
+    // The agent can rejoin.
+    wait_within(15, "the agent has ended", async || {
+        pair.agent.process.exit_status().unwrap().is_some()
+    })
+    .await;
+    pair.agent.restart().await;
+    let joined = pair.agent.join(pair.server.address).await;
+    assert_eq!(joined.code, 0, "{}", joined.err);
+    pair.wait_for_records(question, &["10.1.0.2"]).await;
+    pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()])
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn killed_agent_leaves_dns_and_restores_everything_on_restart() {
+    let mut pair = pair().await;
+    register(&pair, 1).await;
+    register(&pair, 2).await;
+    let question = "web.service.consul A";
+    let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
+    pair.wait_for_records(question, both).await;
+    wait_until_persisted(&pair.agent, "h", &pair.server).await;
+    pair.agent.process.kill().unwrap();
+    wait_for_status(&pair.server, "c", "failed").await;
+    pair.wait_for_no_eligible_instances(question).await;
+    assert_eq!(serf_health(&pair).await, "critical");
+    // Its services stay in the catalog, except what is deregistered meanwhile.
+    pair.wait_for_count("web", "", 2).await;
+    let body = json!({"Node": "c", "ServiceID": "web-2"});
+    let gone = pair.server.put("/v1/catalog/deregister", &body).await;
+    assert_eq!(gone.status, 200, "{}", gone.text());
+    pair.wait_for_count("web", "", 1).await;
+    pair.agent.restart().await;
+    wait_for_status(&pair.server, "c", "alive").await;
+    pair.wait_for_records(question, both).await;
+    assert_eq!(serf_health(&pair).await, "passing");
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn agent_resyncs_everything_to_a_server_that_lost_its_catalog() {
+    let mut pair = pair().await;
+    register(&pair, 1).await;
+    let question = "web.service.consul A";
+    pair.wait_for_records(question, &["10.1.0.1"]).await;
+    wait_until_persisted(&pair.server, "c", &pair.server).await;
+    wait_until_persisted(&pair.agent, "h", &pair.server).await;
+    pair.server.process.kill().unwrap();
+    // Without a server, reads fail at once instead of waiting.
+    let failed = pair.agent.get("/v1/health/service/web").await;
+    assert_eq!(failed.status, 500, "{}", failed.text());
+    wait_for_status(&pair.agent, "h", "failed").await;
+    let failed = pair.agent.get("/v1/health/service/web").await;
+    let expected = (500, "No known Consul servers");
+    assert_eq!((failed.status, failed.text().as_str()), expected);
+    // Both kinds of server persist the catalog, so delete it.
+    let raft = pair.server.directory.0.join("data/raft");
+    std::fs::remove_dir_all(&raft).unwrap();
+    pair.server.restart().await;
+    wait_for_status(&pair.agent, "h", "alive").await;
+    wait_for_status(&pair.server, "c", "alive").await;
+    wait_within(60, "the instance is back", async || {
+        pair.server.query(question).await.data() == ["10.1.0.1"]
+    })
+    .await;
+    let node = pair.server.get("/v1/catalog/node/c").await.json();
+    assert_eq!(node["Node"]["Meta"]["rack"], "r1");
+    let read = pair
+        .agent
+        .get("/v1/health/service/web?passing")
+        .await
+        .json();
+    assert_eq!(read.as_array().unwrap().len(), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
+    let mut pair = pair().await;
+    register(&pair, 1).await;
+    pair.wait_for_count("web", "", 1).await;
+    let left = pair.server.run(&["leave"]).await;
+    assert_eq!(left.code, 0, "{}", left.err);
+    wait_within(30, "the server has ended", async || {
+        pair.server.process.exit_status().unwrap().is_some()
+    })
+    .await;
+    wait_within(30, "the agent knows no server", async || {
+        let reply = pair.agent.get("/v1/catalog/nodes").await;
+        (reply.status, reply.text().as_str()) == (500, "No known Consul servers")
+    })
+    .await;
+    assert_eq!(pair.agent.statuses().await["h"], "left");
+    // The agent still has its local services.
+    let own = pair.agent.get("/v1/agent/services").await.json();
+    assert_eq!(own["web-1"]["Port"], 8080);
+}

@@ -1,0 +1,196 @@
+//! Edge cases: responses larger than a yamux window, connections that outlive a keepalive ping,
+//! several agents, and registrations that use unsupported features.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use herald_base::clock::monotonic;
+
+use super::{is_control, join, pair, wait_for_records, wait_within};
+use crate::interop::agents::{HttpAgent, Role, wait_for_status};
+use crate::support::http::{self, Reply};
+use crate::support::loopback;
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn responses_larger_than_a_window_arrive_intact() {
+    let pair = pair().await;
+    // About 900 kB in total, where a window is 256 KiB.
+    let mut registering = tokio::task::JoinSet::new();
+    for number in 0..1_000 {
+        let address = pair.server.http();
+        let body = json!({
+            "Node": format!("n{number}"), "Address": "10.3.0.1",
+            "Service": {"Service": "big", "Port": 80, "Meta": {"padding": "x".repeat(500)}}
+        });
+        registering.spawn(async move {
+            http::put(address, "/v1/catalog/register", &body.to_string()).await
+        });
+        if registering.len() >= 50 {
+            let reply = registering.join_next().await.unwrap().unwrap();
+            assert_eq!(reply.status, 200, "{}", reply.text());
+        }
+    }
+    while let Some(reply) = registering.join_next().await {
+        assert_eq!(reply.unwrap().status, 200);
+    }
+    let reply = pair.wait_for_same_response("/v1/health/service/big").await;
+    assert!(reply.body.len() > 3 * 256 * 1024, "{}", reply.body.len());
+    assert_eq!(reply.json().as_array().unwrap().len(), 1_000);
+    // Concurrent reads share the connection, and small ones are not starved.
+    let mut reading = tokio::task::JoinSet::new();
+    for number in 0..20 {
+        let address = pair.agent.http();
+        let path = match number % 2 {
+            0 => "/v1/health/service/big",
+            _ => "/v1/catalog/datacenters",
+        };
+        reading.spawn(async move { (path, http::get(address, path).await) });
+    }
+    while let Some(read) = reading.join_next().await {
+        let (path, reply) = read.unwrap();
+        assert_eq!(reply.status, 200, "{path}");
+        let count = reply.json().as_array().unwrap().len();
+        let expected = if path.ends_with("big") { 1_000 } else { 1 };
+        assert_eq!(count, expected, "{path}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn connection_survives_keepalive_pings() {
+    let pair = pair().await;
+    pair.register(json!({"Name": "web", "Port": 80})).await;
+    pair.wait_for_count("web", "", 1).await;
+    // An agent pings every 30 s, and gives up 10 s later.
+    let path = "/v1/health/service/web";
+    let index = pair.agent.get(path).await.index();
+    let waiting = format!("{path}?index={index}&wait=42s");
+    let address = pair.agent.http();
+    let started = monotonic();
+    let pending = async {
+        let mut connection = http::Connection::open(address).await;
+        let request = format!("GET {waiting} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        connection.send(request.as_bytes()).await;
+        connection.reply_within(Duration::from_secs(60)).await
+    };
+    let reply = pending.await.expect("a response");
+    assert_eq!((reply.status, reply.index()), (200, index));
+    assert!(started.elapsed() >= Duration::from_secs(42));
+    let log = pair.agent.process.log();
+    assert!(!log.contains("keepalive"), "{log}");
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn agents_see_each_other_through_the_server() {
+    let pair = pair().await;
+    let own = loopback(3);
+    let second = HttpAgent::consul("d", own, Role::Client, json!({}));
+    let second = second.await;
+    // The second agent joins through the first, and discovers the server itself.
+    join(&second, pair.agent.address).await;
+    wait_for_status(&second, "h", "alive").await;
+    for (agent, number) in [(&pair.agent, 1), (&second, 2)] {
+        let body = json!({"ID": format!("web-{number}"), "Name": "web", "Port": 80,
+            "Address": format!("10.1.0.{number}")});
+        let reply = agent.put("/v1/agent/service/register", &body).await;
+        assert_eq!(reply.status, 200, "{}", reply.text());
+    }
+    for agent in [&pair.server, &pair.agent, &second] {
+        wait_for_records(agent, "web.service.consul A", &["10.1.0.1", "10.1.0.2"]).await;
+        wait_for_records(agent, "d.node.consul A", &[&loopback(3).to_string()]).await;
+    }
+    // An updated registration replaces the old one.
+    let body = json!({"ID": "web-2", "Name": "web", "Port": 81, "Tags": ["new"],
+        "Address": "10.1.0.9"});
+    let reply = second.put("/v1/agent/service/register", &body).await;
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    wait_for_records(&pair.agent, "new.web.service.consul A", &["10.1.0.9"]).await;
+    wait_for_records(
+        &pair.agent,
+        "web.service.consul A",
+        &["10.1.0.1", "10.1.0.9"],
+    )
+    .await;
+}
+
+/// Returns a single-row response without `ServiceProxy`: herald stores that field for the agent
+/// that sent it, and does not show it over HTTP.
+fn without_proxy(reply: &Reply) -> Value {
+    let mut rows = reply.json();
+    rows[0]["ServiceProxy"].take();
+    rows
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
+    let pair = pair().await;
+    pair.register(json!({
+        "Name": "web", "Port": 80, "Address": "10.1.0.1",
+        "Connect": {"SidecarService": {"Port": 21000, "Proxy": {
+            "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}}}
+    }))
+    .await;
+    pair.wait_for_count("web", "", 1).await;
+    pair.wait_for_count("web-sidecar-proxy", "", 1).await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
+        .await;
+    let path = "/v1/catalog/service/web-sidecar-proxy";
+    wait_within(10, "both give the same row", async || {
+        let (ours, theirs) = (pair.agent.get(path).await, pair.server.get(path).await);
+        without_proxy(&ours) == without_proxy(&theirs)
+    })
+    .await;
+    let row = pair.agent.get(path).await.json()[0].clone();
+    assert_eq!(row["ServicePort"], 21000);
+    assert_eq!(row["ServiceKind"], "connect-proxy");
+    // The agent gets back what it sent of the proxy.
+    assert_eq!(row["ServiceProxy"]["Upstreams"][0]["DestinationName"], "db");
+    // The proxy configuration has no effect, and herald warns the operator.
+    if !is_control() {
+        let log = pair.server.process.log();
+        let warned = log.lines().filter(|line| line.contains("mesh"));
+        let warned: Vec<&str> = warned
+            .filter(|line| line.contains("web-sidecar-proxy"))
+            .collect();
+        assert_eq!(warned.len(), 1, "{warned:?}");
+    }
+    // The agent's repeated calls on behalf of the proxy do not affect other calls.
+    pair.register(json!({"Name": "db", "Port": 81})).await;
+    pair.wait_for_count("db", "", 1).await;
+    wait_within(10, "the agent has synced all", async || {
+        pair.agent.get("/v1/catalog/node/c").await.json()["Services"]
+            .as_object()
+            .unwrap()
+            .len()
+            == 3
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn services_resync_when_herald_replaces_a_consul_server() {
+    let agent = HttpAgent::consul("c", loopback(2), Role::Client, json!({})).await;
+    let mut old = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
+    old.wait_for_leader().await;
+    join(&agent, old.address).await;
+    let body = json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"});
+    let reply = agent.put("/v1/agent/service/register", &body).await;
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    wait_for_records(&agent, "web.service.consul A", &["10.1.0.1"]).await;
+    old.process.kill().unwrap();
+    wait_for_status(&agent, "s", "failed").await;
+    let server = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
+    join(&server, agent.address).await;
+    wait_for_status(&agent, "h", "alive").await;
+    // A new server triggers a sync.
+    for agent in [&server, &agent] {
+        wait_for_records(agent, "web.service.consul A", &["10.1.0.1"]).await;
+    }
+    let leader = agent.get("/v1/status/leader").await.json();
+    assert_eq!(leader, format!("{}:8300", loopback(4)));
+}

@@ -1,0 +1,64 @@
+//! Unreachable marks, as Consul and serf agents see them.
+
+use serde_json::{Value, json};
+
+use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, wait_for_status};
+use crate::support::cluster::wait_until;
+use crate::support::loopback;
+
+/// Returns settings with which gossip declares no member dead during a test.
+fn slow_suspicion() -> Value {
+    json!({
+        "gossip_lan": {"suspicion_mult": 100},
+        "retry_join": [loopback(1).to_string()], "retry_interval": "1s"
+    })
+}
+
+async fn consul_client(name: &str, number: u8) -> HttpAgent {
+    let mut settings = slow_suspicion();
+    settings["service"] = json!({"name": "web", "port": 80});
+    HttpAgent::consul(name, loopback(number), Role::Client, settings).await
+}
+
+/// Waits until DNS and `?passing` on `agent` return this many instances.
+async fn wait_for_instances(agent: &HttpAgent, instances: usize) {
+    wait_until(async || agent.query("web.service.consul A").await.data().len() == instances).await;
+    let rows = agent.get("/v1/health/service/web?passing").await.json();
+    assert_eq!(rows.as_array().unwrap().len(), instances);
+}
+
+/// Returns the node, services and checks of `c1`, with their indexes.
+async fn entries(agent: &HttpAgent) -> [Value; 2] {
+    let node = agent.get("/v1/catalog/node/c1").await.json();
+    [node, agent.get("/v1/health/node/c1").await.json()]
+}
+
+#[tokio::test]
+#[ignore = "needs Consul and serf"]
+async fn killed_consul_agent_leaves_answers_while_membership_and_catalog_are_unchanged() {
+    let server = HttpAgent::herald("h", loopback(1), Role::Server, slow_suspicion()).await;
+    let (mut one, two) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
+    // Serf's slowest timers: a suspect is declared dead after half a minute.
+    let join = format!("-join={}:{PORT}", server.address);
+    let serf = SerfAgent::start("s", loopback(4), &[&join, "-profile=wan"]).await;
+    wait_for_instances(&two, 2).await;
+    for name in ["c1", "c2", "s"] {
+        wait_for_status(&serf, name, "alive").await;
+        wait_for_status(&two, name, "alive").await;
+    }
+    wait_until(async || entries(&two).await[1][0]["CheckID"] == "serfHealth").await;
+    let before = (entries(&two).await, two.statuses().await);
+
+    one.process.kill().unwrap();
+    wait_for_instances(&server, 1).await;
+    wait_for_instances(&two, 1).await;
+    assert_eq!((entries(&two).await, two.statuses().await), before);
+    assert_eq!(serf.statuses().await, before.1);
+
+    one.restart().await;
+    wait_for_instances(&two, 2).await;
+    assert_eq!((entries(&two).await, two.statuses().await), before);
+    for log in [two.process.log(), serf.process.log()] {
+        assert!(!log.contains("EventMemberFailed"), "{log}");
+    }
+}

@@ -1,0 +1,220 @@
+//! The store, Raft and the HTTP API, started in-process without an agent.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::broadcast;
+
+use herald_api::{self as api, AllowAll, Api, Authorizer};
+use herald_base::log::Monitor;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::membership::Membership;
+use herald_gossip::serf::UserEvent;
+use herald_http as http;
+use herald_http::control::{
+    AgentDescription, Control, LeaveError, LeaveFuture, ReloadError, ReloadFuture,
+};
+use herald_local::{self as local, events};
+use herald_raft as raft;
+use herald_store as store;
+use herald_types::{Member, MemberStatus, Meta, NodeId};
+
+/// A running API with an empty catalog.
+pub(crate) struct InProcessApi {
+    /// The address of the HTTP API.
+    pub(crate) address: SocketAddr,
+    /// The source of the log stream; tests write to it.
+    pub(crate) monitor: Monitor,
+    /// The metrics registry.
+    pub(crate) metrics: Metrics,
+    /// The background tasks. If they are not stopped, they end with the test's runtime.
+    pub(crate) tasks: Tasks,
+}
+
+struct TestControl {
+    description: AgentDescription,
+    monitor: Monitor,
+    membership: Option<Membership>,
+}
+
+impl Control for TestControl {
+    fn description(&self) -> &AgentDescription {
+        &self.description
+    }
+    fn configuration(&self) -> Arc<serde_json::Value> {
+        Arc::new(serde_json::Value::Null)
+    }
+    fn reload(&self) -> ReloadFuture {
+        let reason = "these parts have no configuration".to_owned();
+        Box::pin(std::future::ready(Err(ReloadError { reason })))
+    }
+    fn leave(&self) -> LeaveFuture {
+        let membership = self.membership.clone();
+        Box::pin(async move {
+            let fail = |reason: &str| LeaveError {
+                reason: reason.to_owned(),
+            };
+            let membership = membership.ok_or_else(|| fail("these parts are in no pool"))?;
+            let left = membership.lan.leave().await;
+            left.map_err(|error| fail(&error.to_string()))
+        })
+    }
+    fn members(&self, wan: bool) -> Vec<Member> {
+        if let Some(Membership { lan, wan: wan_pool }) = &self.membership {
+            let pool = if wan { wan_pool.as_ref() } else { Some(lan) };
+            return pool.map_or_else(Vec::new, |pool| pool.members().to_vec());
+        }
+        vec![Member {
+            name: "<n1>".to_owned(),
+            address: [127, 0, 0, 1].into(),
+            port: 8301,
+            tags: BTreeMap::new().into(),
+            status: MemberStatus::Alive,
+            versions: [1, 5, 2, 2, 5, 4],
+        }]
+    }
+    fn monitor(&self) -> &Monitor {
+        &self.monitor
+    }
+    fn host_info(&self) -> serde_json::Value {
+        serde_json::Value::Null
+    }
+    fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
+        BTreeMap::new()
+    }
+}
+
+/// Returns the default HTTP configuration, on a free port.
+pub(crate) fn config() -> http::Config {
+    http::Config {
+        listen: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
+        ui: true,
+        ..http::Config::default()
+    }
+}
+
+impl InProcessApi {
+    /// Starts with the defaults.
+    pub(crate) async fn start() -> Self {
+        Self::start_with(config(), false).await
+    }
+
+    /// Starts with a custom configuration, optionally in development mode.
+    pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
+        let event_receiver = broadcast::channel(1).1;
+        Self::start_inner(
+            config,
+            development,
+            None,
+            event_receiver,
+            Arc::new(AllowAll),
+        )
+        .await
+    }
+
+    /// Starts with the defaults as a member of these pools. It is a server if it has a WAN pool.
+    pub(crate) async fn with_membership(membership: Membership) -> Self {
+        let event_receiver = membership.lan.subscribe_events();
+        Self::start_inner(
+            config(),
+            false,
+            Some(membership),
+            event_receiver,
+            Arc::new(AllowAll),
+        )
+        .await
+    }
+
+    /// Starts with the defaults, behind `authorizer`.
+    pub(crate) async fn with_authorizer(authorizer: Arc<dyn Authorizer>) -> Self {
+        Self::start_inner(config(), false, None, broadcast::channel(1).1, authorizer).await
+    }
+
+    async fn start_inner(
+        config: http::Config,
+        development: bool,
+        membership: Option<Membership>,
+        event_receiver: broadcast::Receiver<UserEvent>,
+        authorizer: Arc<dyn Authorizer>,
+    ) -> Self {
+        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let (writer, reader) = store::open_server();
+        let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
+        let api_config = api::Config {
+            datacenter: "dc1".parse().unwrap(),
+            address: SocketAddr::from(([127, 0, 0, 1], 8300)),
+            default_query_time: Duration::from_secs(300),
+            max_query_time: Duration::from_secs(600),
+            translate_wan_addrs: false,
+            limits: herald_api::Limits::default(),
+        };
+        let description = AgentDescription {
+            node: "n1".parse().unwrap(),
+            node_id: NodeId::random(),
+            datacenter: "dc1".parse().unwrap(),
+            server: membership.as_ref().is_none_or(|pools| pools.wan.is_some()),
+            version: "0.1.0".to_owned(),
+            revision: String::new(),
+            build_date: String::new(),
+            development,
+        };
+        let monitor = Monitor::default();
+        let local = start_detached_local(&api_config, &metrics, &tasks).await;
+        let api = Api::new(api_config, reader, proposer)
+            .with_gossip(membership.clone())
+            .with_authorizer(authorizer);
+        api.start_coordinate_writer(Duration::from_millis(10), &metrics, &tasks);
+        let dependencies = http::Dependencies {
+            events: events::start(event_receiver, local.clone(), &tasks),
+            membership: membership.clone(),
+            local,
+            api,
+            control: Arc::new(TestControl {
+                description,
+                monitor: monitor.clone(),
+                membership,
+            }),
+            explainer: None,
+        };
+        let handle = http::start(config, dependencies, &metrics, &tasks)
+            .await
+            .unwrap();
+        let address = *handle.addresses().first().unwrap();
+        Self {
+            address,
+            monitor,
+            metrics,
+            tasks,
+        }
+    }
+}
+
+impl Drop for InProcessApi {
+    fn drop(&mut self) {
+        self.tasks.stopping().cancel();
+    }
+}
+
+/// Starts local services that sync to a separate catalog, so that the API's catalog stays empty.
+async fn start_detached_local(
+    api_config: &api::Config,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> local::Local {
+    let (writer, reader) = store::open_server();
+    let proposer = raft::start_single_node(writer, metrics, tasks).await;
+    let loopback = [127, 0, 0, 1].into();
+    let name = "n1".parse().unwrap();
+    let config = local::Config {
+        node: local::node_entry(NodeId::random(), name, loopback, loopback, &Meta::default()),
+        server: true,
+        limits: local::Limits::default(),
+        sync: local::SyncConfig::default(),
+        data_dir: None,
+    };
+    let api = Api::new(api_config.clone(), reader, proposer);
+    local::start(config, api, metrics, tasks).unwrap()
+}
