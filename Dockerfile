@@ -1,10 +1,10 @@
-# The image of herald; docs/containers.md tells how to use it. Needs BuildKit, the default since Docker 23.
+# The herald container image; see docs/containers.md for usage. Requires BuildKit, the default since Docker 23.
 #
 #   docker build -t herald .                              with a shell and curl, for script checks
-#   docker build -t herald --build-arg SYSTEM=bare .      nothing but herald and the trusted authorities
+#   docker build -t herald --build-arg SYSTEM=bare .      only herald and the trusted CA certificates
 #
 # With `--build-arg FILES=prebuilt`, the files come from `packaging/image-files BINARY target/image` and
-# nothing is compiled. Together with SYSTEM=bare, that pulls no image.
+# nothing is compiled. Combined with SYSTEM=bare, the build pulls no base image.
 ARG RUST=rust:1-bookworm
 ARG DEBIAN=debian:bookworm-slim
 ARG FILES=compiled
@@ -32,7 +32,7 @@ LABEL org.opencontainers.image.title="herald" \
       org.opencontainers.image.description="DNS-first service discovery" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 COPY --from=files /image/usr /usr
-# The numbers are those of the user in Consul's image, so that its volumes can be mounted.
+# The UID and GID match the user in Consul's image, so existing Consul volumes can be mounted.
 COPY --from=files --chown=100:1000 /image/consul /consul
 USER 100:1000
 VOLUME /consul/data /consul/config

@@ -1,10 +1,10 @@
-# Three servers and a client agent. The client's HTTP and DNS are at 127.0.0.1:8500 and :8600.
-# docs/containers.md walks through it.
+# Three servers and a client agent. The client serves HTTP on 127.0.0.1:8500 and DNS on 127.0.0.1:8600.
+# See docs/containers.md for usage.
 
 x-agent: &agent
   image: ${HERALD_IMAGE:-herald}
   restart: unless-stopped
-  # An agent gives up its leave after 30 s.
+  # Leaving the cluster times out after 30 s.
   stop_grace_period: 35s
   environment:
     CONSUL_BIND_INTERFACE: eth0

@@ -7,8 +7,8 @@ step_dns-clients() { tests/peers/dns/run --check; }
 step_documents() { tests/shipping/documents; }
 step_secondaries() { tests/shipping/secondaries follow; }
 
-# Runs each subcommand of benches/load briefly, in a network namespace of its own. The arguments start
-# that program.
+# Runs each subcommand of benches/load briefly, in a network namespace of its own. The arguments are
+# the command that starts that program.
 smoke_runs() {
     local names name failed=0
     names=$("$@" list)

@@ -1,8 +1,8 @@
 # The step runner of .ci/run and .ci/full.
 #
 # A gate declares `step NAME SLOTS [NEEDED…]`, defines a function `step_NAME`, and ends with
-# `run_steps "$@"`. Steps start in the order of their declaration, once the steps that they need have
-# ended and enough slots are free. A failed step stops no other. Logs are kept in target/ci/.
+# `run_steps "$@"`. Steps start in the order of their declaration, once their dependencies have
+# finished and enough slots are free. A failed step does not stop the others. Logs are kept in target/ci/.
 
 SLOTS=4
 steps=()
@@ -37,7 +37,7 @@ run_steps() {
     # Steps report their end through a pipe: `wait -n` misses a job that ended before it was called.
     exec {ended}<> <(:)
 
-    # Job control gives each step a process group, which an interrupted gate can end as a whole.
+    # Job control gives each step a process group, which an interrupted gate can kill as a whole.
     set -m
     trap 'kill -- "${running[@]/#/-}"; exit 130' INT TERM HUP
     while ((${#result[@]} < ${#wanted[@]})); do

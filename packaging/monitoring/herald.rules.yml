@@ -1,5 +1,5 @@
-# Alerts for herald. They expect one job for each cluster, whose name begins with "herald".
-# docs/operating.md has the scrape configuration.
+# Prometheus alerts for herald. They expect one job per cluster, with a name that starts with "herald".
+# See docs/operating.md for the scrape configuration.
 groups:
   - name: herald
     rules:
@@ -15,7 +15,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No server of {{ $labels.job }} leads. Writes fail, and DNS answers are stale."
+          summary: "{{ $labels.job }} has no leader. Writes fail and DNS answers are stale."
 
       - alert: HeraldLeaderChangesOften
         expr: max by (job) (increase(herald_raft_leader_changes_total[15m])) > 5
@@ -29,49 +29,49 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Raft has stopped on {{ $labels.instance }}. Its log says why."
+          summary: "Raft has stopped on {{ $labels.instance }}. Check the server's log for the cause."
 
       - alert: HeraldSnapshotsFail
         expr: increase(herald_raft_snapshot_failures_total[10m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot write snapshots, so its Raft log grows. Its log says why."
+          summary: "{{ $labels.instance }} cannot write snapshots, so its Raft log is growing. Check the server's log for the cause."
 
       - alert: HeraldDiskFull
         expr: herald_raft_log_full == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The Raft log of {{ $labels.instance }} waits for room on the disk."
+          summary: "{{ $labels.instance }} cannot write its Raft log because the disk is full."
 
       - alert: HeraldMemberFailed
         expr: max by (job) (herald_gossip_members{pool="lan",status="failed"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has failed members. Start them, or run herald force-leave."
+          summary: "{{ $labels.job }} has failed members. Restart them or run herald force-leave."
 
       - alert: HeraldCatalogNearlyFull
         expr: max by (job) (herald_catalog_octets / (herald_catalog_octets_max > 0)) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The catalog of {{ $labels.job }} takes over 80 % of limits.catalog_octets_max."
+          summary: "The catalog of {{ $labels.job }} uses more than 80% of limits.catalog_octets_max."
 
       - alert: HeraldKeysNearlyFull
         expr: max by (job) (herald_kv_octets / (herald_kv_octets_max > 0)) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The keys of {{ $labels.job }} take over 80 % of limits.kv_octets_max."
+          summary: "The KV store of {{ $labels.job }} uses more than 80% of limits.kv_octets_max."
 
       - alert: HeraldSyncFailing
         expr: rate(herald_local_sync_failures_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot write its registrations to the catalog."
+          summary: "{{ $labels.instance }} cannot sync its registrations to the catalog."
 
       - alert: HeraldDnsFailing
         expr: |
@@ -80,14 +80,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} answers over 5 % of its queries with SERVFAIL."
+          summary: "{{ $labels.instance }} answers more than 5% of DNS queries with SERVFAIL."
 
       - alert: HeraldDnsStale
         expr: sum by (job, instance) (rate(herald_dns_stale_answers_total[2m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gives stale answers, because it does not hear from a leader."
+          summary: "{{ $labels.instance }} is serving stale DNS answers because it has no contact with a leader."
 
       - alert: HeraldDnsOverloaded
         expr: |
@@ -96,4 +96,4 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops queries, because more arrive than it can answer."
+          summary: "{{ $labels.instance }} is overloaded and is dropping DNS queries."

@@ -1,2 +1,2 @@
-# herald reads all .hcl and .json files of this directory, in the order of their names.
+# herald reads all .hcl and .json files in this directory, sorted by name.
 data_dir = "/var/lib/herald"

@@ -1,6 +1,6 @@
-# One server that only this machine can reach: a cluster of its own, to try herald.
+# A single-server cluster for trying out herald. It listens on loopback only.
 #
-# Before this machine joins another cluster: stop herald, remove this file, and empty /var/lib/herald.
+# Before you join another cluster, stop herald, remove this file and empty /var/lib/herald.
 server           = true
 bootstrap_expect = 1
 bind_addr        = "127.0.0.1"

@@ -1,8 +1,8 @@
-"""Drives an agent through python-consul or py-consul, whichever PYTHONPATH leads to.
+"""Drives an agent through python-consul or py-consul, whichever is on PYTHONPATH.
 
-Usage: consul_client.py HOST PORT. Ends with status 0 and a line "N groups passed" if each call of
-the client gave what its users rely on. Only the calls of ABSENT may be left out. The agent must
-be new and have a gossip key; it leaves at the end.
+Usage: consul_client.py HOST PORT. Exits with status 0 and a line "N groups passed" if each call of
+the client returned what its users rely on. Only the calls in ABSENT may be skipped. The agent must
+be new and have a gossip encryption key; it leaves at the end.
 """
 
 import base64
@@ -18,7 +18,7 @@ c = consul.Consul(host=HOST, port=PORT)
 NODE = c.agent.self()["Config"]["NodeName"]
 IS_PY_CONSUL = hasattr(c.agent, "leave")
 
-# The features that herald does not have, and how the names of their calls begin.
+# The features that herald does not have, and the name prefixes of their calls.
 ABSENT = {
     "access control": ("acl.", "agent.token."),
     "service mesh": ("agent.connect.", "catalog.connect", "catalog.gateway_services", "config.",
@@ -57,7 +57,7 @@ def eventually(probe):
 
 
 def woken_by(change, read):
-    """Returns what a blocking read gets when `change` is called during its wait."""
+    """Returns the result of a blocking query when `change` is called during its wait."""
     index, _ = read()
     changing = threading.Timer(0.1, change)
     changing.start()
@@ -156,7 +156,7 @@ def blocking():
     again, _ = c.health.service("web", passing=True, index=index, wait="1s")
     assert again == index, (again, index)
     assert time.monotonic() - start >= 1
-    # A change wakes the wait long before its end.
+    # A change wakes the query long before its timeout.
     failing = threading.Timer(0.3, lambda: c.agent.check.ttl_fail("service:web-1", "down"))
     failing.start()
     start = time.monotonic()
@@ -325,7 +325,7 @@ def operation():
     assert c.agent.service.register("cache", port=6379, meta={"version": "7"})
     assert c.agent.service_definition("cache")["Meta"] == {"version": "7"}
     assert "Gauges" in c.agent.metrics()
-    # This call returns when the log ends, so only a refusal can be seen.
+    # This call returns when the log ends, so only an error can be tested.
     raises(consul.ConsulException, c.agent.monitor, "loud")
     raises(consul.ConsulException, c.operator.raft_remove_peer, address="10.9.9.9:8300")
 
@@ -340,7 +340,7 @@ def operation():
 def membership():
     address = "%(Addr)s:%(Port)d" % c.agent.self()["Member"]
     if not IS_PY_CONSUL:
-        # python-consul sends these as GET, which Consul refuses too.
+        # python-consul sends these as GET, which Consul rejects too.
         raises(consul.base.ClientError, c.agent.join, address)
         raises(consul.base.ClientError, c.agent.force_leave, NODE)
         return

@@ -28,7 +28,7 @@ def bind(kind, port=0):
 def execute(arguments):
     # A test that fails must not leave the program behind.
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    # Out of the way of the numbers that they are to have.
+    # Moves the descriptors clear of the numbers that they will be assigned.
     away = [fcntl.fcntl(one, fcntl.F_DUPFD_CLOEXEC, 100) for one in SOCKETS]
     for number, descriptor in enumerate(away, FIRST):
         os.dup2(descriptor, number)

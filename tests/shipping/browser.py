@@ -17,7 +17,7 @@ PINNED = "playwright==1.66.1", "axe-playwright-python==0.1.8"
 WIDE, PHONE = {"width": 1400, "height": 900}, {"width": 390, "height": 844}
 sys.path.append(str(LIBRARIES))
 
-# Notes when the text `wanted` is first in the document, and again once the frame that shows it is done.
+# Records when the text `wanted` first appears in the document, and when that frame has been painted.
 WATCH = """(wanted) => {
   window.seen = new Promise((resolve) => {
     const observer = new MutationObserver(() => {
@@ -30,7 +30,7 @@ WATCH = """(wanted) => {
   });
 }"""
 
-# Goes to a route, and returns whether it is another one.
+# Navigates to a route, and returns whether the route changed.
 NAVIGATE = """(route) => {
   const before = location.hash;
   document.activeElement.blur();
@@ -40,7 +40,7 @@ NAVIGATE = """(route) => {
 
 
 def fetch(*packages):
-    """Installs the browser and its drivers, while there is a network."""
+    """Installs the browser and its drivers, before the network is isolated."""
     install("chromium", "fish", "fonts-dejavu-core", "nginx-light", *packages)
     if not (LIBRARIES / "axe_playwright_python").exists():
         run(sys.executable, "-m", "pip", "install", "--quiet", "--root-user-action=ignore", "--target", LIBRARIES, *PINNED)
@@ -56,7 +56,7 @@ class Browser:
 
     @contextmanager
     def page(self, url=None, viewport=WIDE, **options):
-        """Opens a page with an empty cache. Fails afterwards if a script has failed or has left the host."""
+        """Opens a page with an empty cache. Fails afterwards on a script error or a request to another host."""
         context = self.chromium.new_context(viewport=viewport, locale="en-GB", **options)
         context.set_default_timeout(20_000)
         faults, hosts = [], set()
@@ -77,7 +77,7 @@ class Browser:
 
 @contextmanager
 def tabs(work, url, count):
-    """Opens tabs in one window. Each is a function that brings it to the front and gives its text.
+    """Opens tabs in one window. Each is a function that brings it to the front and returns its text.
 
     This speaks the DevTools protocol itself: playwright makes every tab believe that it is in front.
     """
@@ -115,10 +115,10 @@ def tabs(work, url, count):
 
 
 def visit(page, route, text):
-    """Goes to a route of the open console, and waits until all of it is there, with `text` in it."""
+    """Navigates the open console to a route, and waits until it has fully loaded and contains `text`."""
     from playwright.sync_api import expect
 
-    # The page before may have `text` too. The console focuses the title once it has drawn the new one.
+    # The previous page may contain `text` too. The console focuses the title once it has drawn the new one.
     if page.evaluate(NAVIGATE, f"#/dc1/{route}"):
         expect(page.locator("h1")).to_be_focused()
     expect(page.locator("main")).to_contain_text(text)
@@ -126,7 +126,7 @@ def visit(page, route, text):
 
 
 def accessibility_faults(page):
-    """Lists the rules of axe that the page breaks, each with its first element."""
+    """Lists the axe rules that the page violates, each with its first element."""
     from axe_playwright_python.sync_playwright import Axe
 
     return [(it["id"], it["nodes"][0]["html"]) for it in Axe().run(page).response["violations"]]
@@ -139,7 +139,7 @@ def cpu_seconds(pids):
 
 
 def browser_cpu_seconds():
-    """Sums the CPU time of all processes of chromium, with their threads that have ended."""
+    """Sums the CPU time of all chromium processes, including threads that have exited."""
     stats = [stat.read_text() for stat in Path("/proc").glob("[0-9]*/stat")]
     fields = [stat.rpartition(")")[2].split() for stat in stats if "(chrom" in stat]
     return sum(int(it[11]) + int(it[12]) for it in fields) / os.sysconf("SC_CLK_TCK")

@@ -1,6 +1,6 @@
 """Runs the shell blocks of the documents as a reader would type them.
 
-A block is run if a comment such as `<!-- run by tests/shipping/documents -->` stands in the line above it.
+A block is run if a comment such as `<!-- run by tests/shipping/documents -->` is on the line above it.
 Lines that begin with `$ ` are commands. The lines below a command are its whole output, in which `…`
 stands for any text; without such lines, only the exit status counts. A reader waits for an agent to start,
 so a command is repeated until it succeeds, for `PATIENCE` seconds.
@@ -50,7 +50,7 @@ def matches(shown, output):
 
 
 class Shell:
-    """One bash that lives through many commands, and so keeps their variables, directory and jobs."""
+    """A persistent bash process, which preserves variables, directory and jobs across commands."""
 
     def __init__(self, command=("bash",), timeout=300, **options):
         pipe = subprocess.PIPE

@@ -69,7 +69,7 @@ def alone(binary, work, name, address, *flags):
 
 
 def instance(service, number, node, status="passing", output="HTTP GET: 200 OK", **fields):
-    """Makes the registration of an instance on a node without an agent."""
+    """Builds the registration of an instance on a node without an agent."""
     name, address = f"{service}-{number}", f"10.20.1.{node}"
     entry = {"ID": name, "Service": service, "Port": 8000 + number, **fields}
     output = output.replace("{}", f"{address}:{entry['Port']}")
@@ -78,7 +78,7 @@ def instance(service, number, node, status="passing", output="HTTP GET: 200 OK",
 
 
 def start(binary, work):
-    """Starts and fills the cluster. Returns its living agents by name."""
+    """Starts and fills the cluster. Returns its running agents by name."""
     agents = {}
     for name, address in {**SERVERS, **CLIENTS}.items():
         role = ["-server", "-bootstrap-expect=3"] if name in SERVERS else []

@@ -2,7 +2,7 @@
 
   HERALD             the binary under test; default: target/debug/herald
   HERALD_TIME_SCALE  multiplies the time limits that are set for an optimised binary; default: 1
-  --install          as an argument, makes a program that takes parts install its peers and exit
+  --install          as an argument, makes a program that takes parts install its dependencies and exit
 """
 
 import os
@@ -56,7 +56,7 @@ def eventually(what, probe, seconds=60):
 def isolate(before=lambda: None):
     """Runs this program again in network, mount and process namespaces of its own, with loopback up.
 
-    The kernel ends all processes that the program has started when it exits. `before` runs once, while the
+    The kernel kills all processes that the program has started when it exits. `before` runs once, while the
     network is still there.
     """
     if os.getpid() != 1:

@@ -1,4 +1,4 @@
-"""Datacenters in network namespaces of their own, and clients that ask their agents. Needs `support.isolate`.
+"""Datacenters in network namespaces of their own, and clients for their agents. Needs `support.isolate`.
 
 Datacenter N owns 10.N.0.0/24. A veth pair joins it to this program, without delay and also during a cut. Packets for
 other datacenters leave by a TUN device, and a relay delays or drops them: that needs no netem in the kernel.
@@ -54,7 +54,7 @@ class Answer:
 
 
 def read_name(message, at):
-    """Returns the name at an offset, and the offset behind it."""
+    """Returns the name at an offset, and the offset after it."""
     labels = []
     while 0 < (size := message[at]) < 0xC0:
         labels.append(message[at + 1 : at + 1 + size].decode())
@@ -98,7 +98,7 @@ def read_answer(message):
 
 
 class Agent:
-    """One agent. It keeps its data and its log over restarts."""
+    """One agent. Its data and log survive restarts."""
 
     dns_port = 8600
 
@@ -148,7 +148,7 @@ class Agent:
         return self.call("PUT", path, body)
 
     def lookup(self, name, kind="A", edns=True, tcp=False, seconds=40):
-        """Asks one DNS question, once. The status of the answer is "timeout" if none has come after `seconds`."""
+        """Sends one DNS query, once. The status of the answer is "timeout" if none has come after `seconds`."""
         query = struct.pack(">6H", random.getrandbits(16), 0, 1, 0, 0, edns)
         query += b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
         query += struct.pack(">xHH", TYPES[kind], 1) + struct.pack(">xHH6x", TYPES["OPT"], 1232) * edns
@@ -206,7 +206,7 @@ class Datacenter:
         self.server = self.servers[0]
 
     def is_whole(self):
-        """Tells whether all servers vote, and all agents pass their check."""
+        """Returns whether all servers are voters, and all agents pass their check."""
         voters = [peer for peer in self.server.get("operator/raft/configuration")["Servers"] if peer["Voter"]]
         alive = [check for check in self.server.get("health/state/passing") if check["CheckID"] == "serfHealth"]
         return (len(voters), len(alive)) == (len(self.servers), len(self.agents))
@@ -220,7 +220,7 @@ class Datacenter:
         return f"172.16.{self.number}.{number}"
 
     def instance(self, service, number=1, status="passing", **fields):
-        """Makes the registration of an instance on the node vm`number`."""
+        """Builds the registration of an instance on the node vm`number`."""
         return {
             "Datacenter": self.name,
             "Node": f"vm{number}",
@@ -282,7 +282,7 @@ def join(first, *others):
 
 
 class Prober(threading.Thread):
-    """Calls `probe` again and again until it is stopped, and keeps each outcome with its times."""
+    """Calls `probe` repeatedly until stopped, and records each outcome with its times."""
 
     def __init__(self, probe, pause):
         super().__init__(daemon=True)

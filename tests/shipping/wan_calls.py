@@ -1,4 +1,4 @@
-"""What an agent can ask of another datacenter. Each function makes `agent` ask `far`, and asserts the result.
+"""Cross-datacenter requests. Each function makes `agent` query `far`, and asserts the result.
 
 herald and Consul pass all of `COMMON`, in either role. Only herald passes `BETTER`.
 """
@@ -32,7 +32,7 @@ def nodes(entries):
 
 
 def fill(far):
-    """Registers what the functions below ask for."""
+    """Registers what the functions below query."""
     far.register("web", 1, Tags=["v1"])
     far.register("web", 2, Tags=["v2"], Address=far.host(102))
     far.register("web", 3, "critical")
@@ -58,7 +58,7 @@ def names(agent, far):
         (f"best.query.{domain}", "SRV", [f"vm1.node.{domain}:80"]),
     ]
     missing = f"none.service.{domain}", f"v9.web.service.{domain}", f"none.node.{domain}", f"none.query.{domain}"
-    # The second round finds the names followed.
+    # In the second round, the names are already watched.
     for _ in range(2):
         for name, kind, values in forms:
             answer = agent.lookup(name, kind)
@@ -96,7 +96,7 @@ def reads(agent, far):
         coordinate/nodes? status/leader? status/peers? operator/raft/configuration? query? session/list?"""
 
     def essence(value):
-        """Leaves out fields without a value: the two programs differ in which of them they show."""
+        """Omits empty fields: the two programs differ in which of them they show."""
         if isinstance(value, dict):
             return {key: kept for key, item in value.items() if (kept := essence(item))}
         return sorted(map(essence, value), key=str) if isinstance(value, list) else value
@@ -169,7 +169,7 @@ def blocking_reads(agent, far):
         path += f"&dc={far.name}&index={index}"
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(agent.request, "GET", f"{path}&wait=30s")
-            # A second read runs out meanwhile: by then the first one waits over there.
+            # By the time this second read times out, the first is blocked in the remote datacenter.
             began = time.monotonic()
             same(agent.request("GET", f"{path}&wait=500ms").headers["X-Consul-Index"], index)
             assert time.monotonic() - began >= 0.5 and not waiting.done(), f"{path} did not wait"

@@ -1,4 +1,4 @@
-// A Spring Boot application that takes its settings from keys. Prints them at its start and at each change.
+// A Spring Boot application that reads its settings from the KV store. Prints them at startup and on each change.
 
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;

@@ -1,4 +1,4 @@
-// Contends for a lock or a semaphore of Consul's Go library. Exits with 0 if it keeps what it promises.
+// Contends for a lock or a semaphore of Consul's Go library. Exits with 0 if its guarantees hold.
 //
 // Usage: locks PREFIX. CONSUL_HTTP_ADDR names the agent.
 package main
@@ -39,7 +39,7 @@ func expect(holds bool, format string, arguments ...any) {
 }
 
 func newSession(behavior string) string {
-	// The library leaves a delay of 0 out, and gets the default of 15 s.
+	// The library omits a delay of 0, and gets the default of 15 s.
 	entry := api.SessionEntry{TTL: "60s", Behavior: behavior, LockDelay: time.Millisecond}
 	id, _, err := client.Session().Create(&entry, nil)
 	return must(id, err)
@@ -57,7 +57,7 @@ func newSemaphore(prefix string) guard {
 	return guard{session, semaphore.Acquire, semaphore.Release, semaphore.Destroy}
 }
 
-// contend runs `work` under the guard, in turns. It returns the most holders that there were at once.
+// contend runs `work` under the guard, in turns. It returns the peak number of concurrent holders.
 func contend(newGuard func() guard, work func()) (most int32) {
 	var holders atomic.Int32
 	var all sync.WaitGroup
@@ -91,7 +91,7 @@ func count(key string) int {
 	return must(strconv.Atoi(string(pair.Value)))
 }
 
-// lose ends the session of one of `limit` holders. That one must learn of it, and a waiting one take over.
+// lose destroys the session of one of `limit` holders. That holder must notice, and a waiter must take over.
 func lose(newGuard func() guard, limit int) {
 	holders := make([]guard, limit)
 	var lost <-chan struct{}

@@ -1,6 +1,6 @@
-// Calls the HTTP API of the agent that has served this page, and spells the commands that do the same.
+// Calls the HTTP API of the agent that served this page, and builds the equivalent commands.
 
-/** What the agent has written into the page: `root`, `datacenter`, `readOnly` and `dashboard`. */
+/** Settings that the agent embeds in the page: `root`, `datacenter`, `readOnly` and `dashboard`. */
 export const settings = JSON.parse(document.documentElement.dataset.settings);
 
 const ROOT = new URL(settings.root, location.href);
@@ -8,13 +8,13 @@ const ROOT = new URL(settings.root, location.href);
 /** Encodes a name as one segment of a path. */
 export const segment = encodeURIComponent;
 
-/** The token of the viewer. It lasts as long as this tab. */
+/** The user's token. It lasts as long as this tab. */
 export const token = {
   get: () => sessionStorage.getItem("token") ?? "",
   set: (value) => sessionStorage.setItem("token", value),
 };
 
-/** A call without a useful answer. `status` is 0 if no answer came. */
+/** A failed call. `status` is 0 if there was no response. */
 export class ApiError extends Error {
   constructor(status, text) {
     super(text);
@@ -29,14 +29,14 @@ export function withQuery(path, parameters) {
   return query ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path;
 }
 
-/** Parses JSON. The flags of a key become a text, since a number cannot hold all of their 64 bits. */
+/** Parses JSON. KV flags become a string, since a number cannot hold 64 bits. */
 export const parse = (text) => JSON.parse(text.replace(/("[Ff]lags":\s*)(\d+)/g, '$1"$2"'));
 
 /** Writes JSON, with such flags as numbers again. */
 export const stringify = (value, indent) =>
   JSON.stringify(value, null, indent).replace(/("[Ff]lags":\s*)"(\d+)"/g, "$1$2");
 
-/** Sends a request for a path below `/v1/`, and gives its response. A 404 with an index is no error. */
+/** Sends a request for a path below `/v1/`, and returns the response. A 404 with an index is no error. */
 export async function send(path, options = {}) {
   // Browsers resolve dots in a path, and proxies do so after decoding it: a name must not redirect a write.
   const resolved = options.method ? decodeURIComponent(path.split("?")[0]) : path.split("?")[0];
@@ -49,7 +49,7 @@ export async function send(path, options = {}) {
   throw new ApiError(response.status, (await response.text()).slice(0, 2000) || `Status ${response.status}`);
 }
 
-/** Reads a path. The value is `null` if the entry does not exist. A silent network fails it after `seconds`. */
+/** Reads a path. The value is `null` if the entry does not exist. Times out after `seconds`. */
 export async function get(path, signal, seconds = 70) {
   const controller = new AbortController();
   const abort = () => controller.abort();
@@ -82,11 +82,11 @@ export const put = (path, body) =>
 /** Decodes the base64 of a value. */
 export const octetsOf = (value) => Uint8Array.from(atob(value ?? ""), (letter) => letter.charCodeAt(0));
 
-/** Encodes a text as a value. */
+/** Encodes a string as a value. */
 export const valueOf = (text) =>
   btoa(Array.from(new TextEncoder().encode(text), (octet) => String.fromCharCode(octet)).join(""));
 
-/** Decodes a value; `null` if it is no text. */
+/** Decodes a value; `null` if it is not text. */
 export function textOf(value) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(octetsOf(value));
@@ -103,19 +103,19 @@ export function shell(...words) {
   return words.flat().filter(Boolean).map(quote).join(" ");
 }
 
-/** Keeps a name that begins like an option from being taken for one. */
+/** Prevents a name from being parsed as an option. */
 export const operand = (name) => [name.startsWith("-") && "--", name];
 
-/** Spells the `curl` line of a path. */
+/** Builds the `curl` line for a path. */
 export const curl = (path, ...words) => shell("curl", ...words, new URL(`v1/${path}`, ROOT).href);
 
-/** Spells a command of herald for this agent. Commands cannot ask below the path of a proxy. */
+/** Builds a herald command for this agent. The CLI cannot use a proxy's path prefix. */
 export function herald(command, ...words) {
   const isUsual = ROOT.pathname !== "/" || /^(localhost|127\.0\.0\.1):8500$/.test(ROOT.host);
   return shell("herald", ...command.split(" "), !isUsual && `-http-addr=${ROOT.origin}`, ...words);
 }
 
-/** Spells the `dig` line of a question to the agent that `/v1/agent/self` describes. */
+/** Builds the `dig` line for a query to the agent that `/v1/agent/self` describes. */
 export function dig({ DebugConfig }, name, type) {
   const host = new URL((DebugConfig.DNSAddrs?.[0] ?? "tcp://0.0.0.0").replace("tcp", "http")).hostname;
   const server = ["0.0.0.0", "[::]"].includes(host) ? location.hostname : host;
@@ -124,6 +124,6 @@ export function dig({ DebugConfig }, name, type) {
   return shell("dig", `@${server.replace(/[[\]]/g, "")}`, "-p", `${DebugConfig.DNSPort}`, option, name, type);
 }
 
-/** Gives the DNS name of a service at that agent. */
+/** Returns the DNS name of a service at that agent. */
 export const nameOf = (service, { DebugConfig }, visit) =>
   `${service}.service.${visit?.isForeign ? `${visit.datacenter}.` : ""}${DebugConfig.DNSDomain.replace(/\.$/, "")}`;

@@ -1,4 +1,4 @@
-// Keyboard shortcuts, dialogs, and the buttons that write. A write says first what will happen.
+// Keyboard shortcuts, dialogs, and the buttons that write. Writes ask for confirmation.
 
 import { settings } from "./api.js";
 import { h, render } from "./dom.js";
@@ -87,10 +87,10 @@ export function listen() {
   });
 }
 
-/** Makes a button that leads to a write; none in a console that only reads. */
+/** Makes a button for a write; none in a read-only console. */
 export const writeButton = (text, action) => !settings.readOnly && button(text, () => attempt(action));
 
-/** Runs an action, and shows its error until the viewer has read it. */
+/** Runs an action, and shows its error until it is dismissed. */
 export async function attempt(action) {
   try {
     await action();
@@ -101,8 +101,8 @@ export async function attempt(action) {
 }
 
 /**
- * Asks before a write. `verb` is the title and the button; `input` describes one field.
- * Resolves to the content of that field, or to `null` if the viewer cancels.
+ * Confirms a write. `verb` is the title and the button; `input` describes one field.
+ * Resolves to the content of that field, or to `null` if the user cancels.
  */
 export async function ask(verb, text, input = {}) {
   const { label, ...attributes } = input;
@@ -115,7 +115,7 @@ export async function ask(verb, text, input = {}) {
   return data && (data.get("answer") ?? "");
 }
 
-/** Tells that a write is done. */
+/** Reports a completed write. */
 export function done(text, undo) {
   const undone = async () => {
     await undo();

@@ -1,14 +1,14 @@
 // Describes elements, and changes the document in place until it matches such a description.
 //
-// Invariant: a text becomes a text node or the value of an attribute, never markup.
+// Invariant: a string becomes a text node or an attribute value, never markup.
 
-/** The description that each element got last. */
+/** The latest description of each element. */
 const described = new WeakMap();
 
 /**
  * Describes an element: `h("a.name", {href}, "text")`. The attributes may be left out.
  *
- * `key` tells an element from its siblings, `on…` takes a handler, `style` an object. A child that is
+ * `key` identifies an element among siblings, `on…` takes a handler, `style` an object. A child that is
  * `false`, `null`, `undefined` or empty is left out; arrays are flattened.
  */
 export function h(selector, ...children) {
@@ -34,7 +34,7 @@ function renderChildren(parent, children) {
     .flat(Infinity)
     .filter((child) => child || child === 0)
     .map((child) => {
-      // Siblings without a key are told apart by their tag and their order.
+      // Siblings without a key are matched by tag and order.
       const kind = child.tag ? `${child.tag} ${child.key}` : "text";
       counts.set(kind, (counts.get(kind) ?? 0) + 1);
       const name = `${counts.get(kind)} ${kind}`;

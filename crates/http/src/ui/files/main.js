@@ -1,4 +1,4 @@
-// Opens the page that the address names, and draws the frame around it.
+// Opens the page that the URL names, and draws the frame around it.
 //
 // A page is a function in `pages/`, such as `nodesPage(visit)`. It starts the page's reads, and returns a
 // function which describes the page as it is now: `{title, status, above, below, body, command}`.
@@ -23,7 +23,7 @@ const PAGES = new Map([
 ]);
 const MENU = [...PAGES].map(([page, [title]]) => [page, title]).filter(([, title]) => title);
 
-/** Seconds between two questions for the leader. Its loss ends no long poll, nor does a silent network. */
+/** Seconds between leader checks. Blocking queries miss a lost leader or a silent network. */
 const PULSE_SECONDS = 3;
 /** Seconds after which the times on the page are drawn again. */
 const AGE_SECONDS = 10;
@@ -37,10 +37,10 @@ let datacenters = [];
 let isDrawDue = false;
 /** How far the page was scrolled when it was drawn. */
 let drawnAt = 0;
-/** The last answer to the pulse, and when the agent last answered at all. */
+/** The last leader check, and when the agent last responded. */
 const pulse = { leader: undefined, error: null, answeredAt: Date.now() };
 
-/** Gives the function that opens a page. */
+/** Returns the function that opens a page. */
 async function load(page) {
   if (page === "login") return loginPage;
   const failed = (title) => () => () => ({ title });
@@ -57,7 +57,7 @@ async function open() {
   const own = new Visit(where, redraw);
   visit = own;
   const openPage = await load(page);
-  // The viewer may have gone on while the module was loaded.
+  // The user may have navigated while the module loaded.
   if (own !== visit) return;
   view = openPage(visit, MENU);
   visit.restart();
@@ -78,7 +78,7 @@ function draw() {
   isDrawDue = false;
   drawnAt = scrollY;
   if (!view) return;
-  // The path of one read may depend on the answer to another.
+  // The path of one read may depend on the result of another.
   visit.update();
   const { followed } = visit;
   if (followed?.error?.status === 403 && followed.value === undefined && !token.get()) {
@@ -93,7 +93,7 @@ function draw() {
     h(
       "main",
       { key: location.hash.split("?")[0] },
-      // Screen readers tell this when it changes, so it has no age in it.
+      // Screen readers announce each change, so this omits the age.
       h("p.unseen", { role: "status" }, warning || title),
       warning && h("p.banner", { key: "banner" }, h("strong", warning), " ", detail),
       above && h("p.dim", { key: "above" }, above),
@@ -103,7 +103,7 @@ function draw() {
     ),
     h(
       "footer",
-      // The commands ask the datacenter of the agent.
+      // The commands query the agent's datacenter.
       command && !visit.isForeign && h("p", { id: "command" }, "The same in a terminal: ", copyable(command)),
       h(
         "p",
@@ -132,7 +132,7 @@ function trouble(followed) {
   const error = (hasValue && followed.error) || pulse.error;
   if (error) return [error.message.replace(/\.?$/, "."), hasValue && `What you see is ${age(pulse.answeredAt)} old.`];
   if (followed?.hasLeader === false || pulse.leader === "") {
-    // A server that never heard from a leader tells the longest time that there is.
+    // A server that never heard from a leader reports the maximum duration.
     const when = hasValue && followed.knownAt > 0 ? `${age(followed.knownAt)} ago` : "last";
     return ["No leader.", `You see what this server knew ${when}. Writes fail, DNS goes on.`];
   }
@@ -186,7 +186,7 @@ function loginPage() {
   const onsubmit = (event) => {
     event.preventDefault();
     token.set(`${new FormData(event.target).get("token")}`.trim());
-    // Only a page of this console may follow.
+    // Redirect only within this console.
     location.replace(visit.query.next?.startsWith("#/") ? visit.query.next : "#/");
   };
   return () => ({
@@ -208,7 +208,7 @@ function loginPage() {
   });
 }
 
-/** Asks for the leader, and reads the page anew if that has changed. */
+/** Checks the leader, and reads the page again if it has changed. */
 async function beat() {
   if (!document.hidden) {
     const before = { ...pulse };
@@ -239,5 +239,5 @@ open().then(beat);
 get("catalog/datacenters")
   .then(({ value }) => (datacenters = value))
   .then(redraw, redraw);
-// The other pages come now, so that they open also while the agent is away.
+// Preload the other pages, so that they open while the agent is down.
 setTimeout(() => [...PAGES.keys()].forEach(load), 1000);

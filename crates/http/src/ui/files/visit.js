@@ -1,23 +1,23 @@
 // Keeps the data of the open page up to date.
 //
-// Invariant: a page has one long poll, and a hidden page has none. A browser opens only six connections
-// to one host, and each long poll holds one of them.
+// Invariant: a page has one blocking query, and a hidden page has none. A browser opens only six connections
+// to one host, and each blocking query holds one.
 
 import { get, settings, withQuery } from "./api.js";
 
-/** Seconds between two reads of figures that no long poll follows. */
+/** Seconds between reads of data without a blocking query. */
 export const SAMPLE_SECONDS = 5;
-/** Answers that are taken without a pause; after those, one a second. */
+/** Responses accepted without delay; after those, one a second. */
 const BURST = 3;
 const RETRY_SECONDS_MAX = 30;
 
-/** The newest answer to one call of a page. A failure leaves the `value` that came before. */
+/** The latest response to one call of a page. A failure keeps the previous `value`. */
 class Read {
   value = undefined;
   error = null;
-  /** The `value` of the answer before. */
+  /** The previous `value`. */
   previous = undefined;
-  /** The time of the newest answer, and of the one before. */
+  /** The times of the last two responses. */
   times = [0, 0];
   hasLeader = true;
   /** When the server that answered last heard from a leader. */
@@ -34,14 +34,14 @@ class Read {
 /**
  * One page while it is open: its route, and its reads.
  *
- * The path of a read may be a function, whose result is asked for at each redraw; an empty one reads nothing.
+ * The path of a read may be a function, which is called at each redraw; an empty one reads nothing.
  */
 export class Visit {
-  /** @type {Read} The read with the long poll. */
+  /** @type {Read} The blocking query. */
   followed;
   #reads = [];
   #isActive = false;
-  /** Counts the changes that the long poll has seen. */
+  /** Counts the changes that the blocking query has seen. */
   #changes = 0;
   #events = new EventTarget();
   #ending = new AbortController();
@@ -56,7 +56,7 @@ export class Visit {
     this.redraw = redraw;
   }
 
-  /** Reads a path again at each change, by long polls that wait at most so many seconds. */
+  /** Reads a path again at each change, by blocking queries with this timeout in seconds. */
   follow(path, seconds = () => 55) {
     this.followed = this.#add(path, async (read, signal) => {
       let index = 0;
@@ -64,7 +64,7 @@ export class Visit {
       await this.#repeat(read, signal, async () => {
         const begin = performance.now();
         const last = index;
-        // After a failure, the next answer must come at once.
+        // After a failure, the next read must not block.
         index = 0;
         const answer = await this.#read(read, signal, { index: last, wait: last && `${seconds()}s` });
         // An index that went back belongs to another history.
@@ -78,7 +78,7 @@ export class Visit {
     return this.followed;
   }
 
-  /** Reads a path again whenever the followed one has changed. */
+  /** Reads a path again whenever the watched one changes. */
   along(path) {
     return this.#add(path, (read, signal) => {
       let seen = 0;
@@ -112,7 +112,7 @@ export class Visit {
     return withQuery(path, { dc: this.isForeign && !path.startsWith("dns/") && this.datacenter });
   }
 
-  /** Changes parameters in the address, without a new entry in the browser's history. */
+  /** Changes parameters in the URL, without a new entry in the browser's history. */
   set(parameters) {
     this.query = { ...this.query, ...parameters };
     history.replaceState(history.state, "", withQuery(location.hash.split("?")[0] || "#/", this.query));
@@ -132,7 +132,7 @@ export class Visit {
     }
   }
 
-  /** Ends all reads, and begins them anew if the page can be seen. */
+  /** Stops all reads, and restarts them if the page is visible. */
   restart() {
     this.#isActive = !document.hidden && !this.ended.aborted;
     this.#changes = 0;
@@ -145,7 +145,7 @@ export class Visit {
     this.restart();
   }
 
-  /** Whether each read has an answer or has failed. */
+  /** Whether each read has a response or has failed. */
   get isSettled() {
     return this.#reads.every((read) => !read.path || read.value !== undefined || read.error);
   }

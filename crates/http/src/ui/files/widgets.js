@@ -7,7 +7,7 @@ const SIGNS = { passing: "✓", warning: "!", critical: "✕" };
 /** Rows that are drawn above and below the window, so that scrolling shows no gap. */
 const SPARE_ROWS = 20;
 
-/** Reads the address: `#/DATACENTER/PAGE/NAME?QUERY`. */
+/** Parses the URL: `#/DATACENTER/PAGE/NAME?QUERY`. */
 export function route() {
   const [path, ...query] = location.hash.replace(/^#\/?/, "").split("?");
   const [datacenter, page = "", ...name] = (path === "login" ? "/login" : path).split("/").map(decode);
@@ -23,7 +23,7 @@ function decode(text) {
   }
 }
 
-/** Gives the address of a page in the present datacenter. */
+/** Returns the URL of a page in the current datacenter. */
 export function href(page, name = "", query = {}) {
   const path = [segment(route().datacenter), page, name.split("/").map(segment).join("/")];
   return withQuery(`#/${path.filter(Boolean).join("/")}`, query);
@@ -33,7 +33,7 @@ export const link = (page, name, text = name) => h("a", { href: href(page, name)
 
 const twoDigits = (number) => `${number}`.padStart(2, "0");
 
-/** Writes a whole number with commas between its thousands. */
+/** Formats an integer with thousands separators. */
 export const grouped = (count) => `${count}`.replace(/\B(?=(\d{3})+$)/g, ",");
 
 /** Counts in words: `1 node`, `2 nodes`. */
@@ -47,7 +47,7 @@ export const joined = (items, separator = ", ") =>
 export const mark = (status, word = status) =>
   h(`span.status.${status}`, h("span.sign", { "aria-hidden": "true" }, SIGNS[status]), word);
 
-/** Gives the time that has passed since `time`, in its largest unit. */
+/** Returns the time since `time`, in its largest unit. */
 export function age(time) {
   const seconds = Math.max(0, Math.floor((Date.now() - new Date(time).getTime()) / 1000));
   if (seconds < 60) return `${seconds} s`;
@@ -59,10 +59,10 @@ export function age(time) {
 const timeElement = (time, text) =>
   h("time", { datetime: time, onpointerenter: ({ target }) => (target.title = new Date(time).toLocaleString()) }, text);
 
-/** Shows for how long something has been so, and the exact time on hover. */
+/** Shows the age of a state, and the exact time on hover. */
 export const since = (time) => (time ? timeElement(time, `for ${age(time)}`) : h("span"));
 
-/** Shows a time in the viewer's zone, with its date unless that is today. */
+/** Shows a time in the local zone, with its date unless that is today. */
 export function clock(time) {
   const date = new Date(time);
   const dayOf = (it) => [it.getFullYear(), it.getMonth() + 1, it.getDate()].map(twoDigits).join("-");
@@ -72,7 +72,7 @@ export function clock(time) {
 
 export const firstLine = (text = "") => text.trim().split("\n")[0];
 
-/** Tells the result of an action for some seconds. `more` may be a button. */
+/** Shows the result of an action briefly. `more` may be a button. */
 export function notify(text, more) {
   const notice = document.getElementById("notice");
   clearTimeout(Number(notice.dataset.timer));
@@ -84,7 +84,7 @@ export async function copy(text) {
   try {
     await navigator.clipboard.writeText(text);
   } catch {
-    // Browsers give the clipboard only to pages of https or localhost.
+    // Browsers allow clipboard access only on https or localhost.
     const write = (event) => {
       event.clipboardData.setData("text/plain", text);
       event.preventDefault();
@@ -109,7 +109,7 @@ export const copyable = (text) =>
 
 /** Shows what `view` makes of the value of a read, or why there is none. */
 export function shown(read, view) {
-  // The banner tells of an agent that does not answer at all.
+  // The banner reports an unreachable agent.
   const isOld =
     read.error?.status > 0 &&
     h("p.problem", { key: "old" }, `This is ${age(read.times[0])} old: ${read.error.message}`);
@@ -118,7 +118,7 @@ export function shown(read, view) {
   const { status, message } = read.error;
   if (status === 403)
     return h("p.problem", `Your token may not read this: ${message}. `, link("login", "", "Use another token"));
-  // Servers of Consul, and earlier ones of herald, lack some methods.
+  // Consul servers and older herald servers lack some methods.
   return h(
     "p.problem",
     message.includes("can't find method") ? "The servers of this datacenter do not have this." : message,
@@ -134,7 +134,7 @@ export const facts = (pairs) =>
     pairs.filter(([, value]) => value || value === 0).map(([term, value]) => [h("dt", term), h("dd", value)]),
   );
 
-/** Shows metadata. A value becomes a link only if it is an address of the web. */
+/** Shows metadata. A value becomes a link only if it is a web URL. */
 export const metadata = (pairs) =>
   joined(
     Object.entries(pairs ?? {})
@@ -176,7 +176,7 @@ export function someRows(visit, kind, items, draw) {
   return [rows(kind, items.slice(0, count).map(draw)), more];
 }
 
-/** Wraps a function so that it runs again only for other arguments. Scrolling redraws often. */
+/** Memoizes a function for its last arguments. Scrolling redraws often. */
 export function remembered(compute) {
   let [last, result] = [[], undefined];
   return (...values) => {
@@ -185,7 +185,7 @@ export function remembered(compute) {
   };
 }
 
-/** Makes a field that is a parameter of the address. */
+/** Makes a field bound to a URL parameter. */
 export const field = (visit, name, label, attributes = {}) =>
   h(
     "label",
@@ -197,7 +197,7 @@ export const field = (visit, name, label, attributes = {}) =>
     }),
   );
 
-/** Makes a choice that is a parameter of the address. The first option is the default. */
+/** Makes a choice bound to a URL parameter. The first option is the default. */
 export const choice = (visit, name, label, options) =>
   h(
     "label",
@@ -209,7 +209,7 @@ export const choice = (visit, name, label, options) =>
     ),
   );
 
-/** Tells whether any of the texts contains `wanted`, in any case of letters. */
+/** Returns whether any of the strings contains `wanted`, ignoring case. */
 export const contains = (wanted = "", ...texts) =>
   texts.some((text) => text?.toLowerCase().includes(wanted.toLowerCase()));
 

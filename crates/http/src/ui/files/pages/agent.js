@@ -1,4 +1,4 @@
-// The pages of the cluster and of DNS, with the figures of this agent. Nothing here needs a leader.
+// The cluster and DNS pages, with this agent's metrics. Nothing here needs a leader.
 
 import { dig, herald, nameOf, operand, send, withQuery } from "../api.js";
 import { h } from "../dom.js";
@@ -123,7 +123,7 @@ function others(datacenters, own) {
     .join(", ");
 }
 
-/** Makes the view of the agent's log. It holds a connection, so it runs only on request and while it is seen. */
+/** Makes the view of the agent's log. It holds a connection, so it runs only on request and while visible. */
 function logOf(visit) {
   let text = "";
   let controller = null;
@@ -152,7 +152,7 @@ function logOf(visit) {
 
 const TYPES = ["A", "AAAA", "SRV", "TXT", "ANY", "PTR", "NS", "SOA"];
 
-/** Asks this agent's DNS a question, and explains the answer. */
+/** Queries this agent's DNS, and explains the answer. */
 export function dnsPage(visit) {
   const agent = visit.once("agent/self");
   const question = () => ({
@@ -275,7 +275,7 @@ function nearest(name, services) {
   return near.filter(({ edits }) => edits <= 2).sort((a, b) => a.edits - b.edits)[0]?.it;
 }
 
-/** Gives the Levenshtein distance. */
+/** Returns the Levenshtein distance. */
 function edits(from, to) {
   let above = Array.from({ length: to.length + 1 }, (_, place) => place);
   for (let line = 0; line < from.length; line++) {
@@ -300,11 +300,11 @@ function sums(text, name, label) {
   return found;
 }
 
-/** Gives the growth of a counter per second between the last two reads, by the value of one label. */
+/** Returns a counter's rate per second between the last two reads, by the value of one label. */
 function rates({ value, previous, times }, name, label = "none") {
   const before = sums(previous ?? value, name, label);
   const seconds = (times[0] - times[1]) / 1000;
-  // A counter that fell belongs to an agent that has started again.
+  // A counter that fell means that the agent restarted.
   return new Map(
     [...sums(value, name, label)].map(([key, sum]) => [key, Math.max(0, sum - (before.get(key) ?? 0)) / seconds]),
   );

@@ -1,6 +1,6 @@
 // The pages of services and nodes, and the instances and checks on them.
 //
-// An agent owns the entries of its node, and would put back what another one changes. So the console
+// An agent owns the entries of its node, and would revert changes by others. So the console
 // writes only to the node of its own agent, and to nodes that have none.
 
 import { curl, dig, herald, nameOf, operand, put, segment, settings, shell, withQuery } from "../api.js";
@@ -42,7 +42,7 @@ const FILTERS = {
   maintenance: ({ Maintenance }) => Maintenance > 0,
 };
 
-/** The agent sends the services by name, and sorting keeps the order of equal ones. */
+/** The agent sends the services by name, and the sort is stable. */
 const ORDERS = {
   trouble: (a, b) => a.Up / a.All - b.Up / b.All || Number(a.Status === "passing") - Number(b.Status === "passing"),
   name: () => 0,
@@ -325,7 +325,7 @@ const checkRows = (checks) =>
 /**
  * Draws an instance as a row that opens in place.
  *
- * `other` is the link to its node or service, `report` what DNS says of it, and `time` since when it is so.
+ * `other` is the link to its node or service, `report` what DNS says of it, and `time` its last change.
  */
 function instanceRow(visit, agent, instance, { other, report = undefined, time }) {
   const { Node, Service, Checks } = instance;

@@ -1,4 +1,4 @@
-// The pages of keys and sessions. Every write of keys is a transaction.
+// The KV and session pages. Every KV write is a transaction.
 
 import { curl, get, herald, operand, octetsOf, parse, put, segment, stringify, textOf, valueOf } from "../api.js";
 import { ask, attempt, done, writeButton } from "../controls.js";
@@ -24,7 +24,7 @@ import {
 
 const HEX_OCTETS_MAX = 1024;
 
-/** Unsaved texts by the address of their page, each with the entry that it began with. They outlast a look at another page. */
+/** Unsaved drafts by page URL, each with its original entry. They survive navigation. */
 const drafts = new Map();
 addEventListener("beforeunload", (event) => [...drafts.values()].some((it) => it.isChanged) && event.preventDefault());
 
@@ -41,7 +41,7 @@ export function kvPage(visit) {
   const key = visit.name === folder ? "" : visit.name;
   const how = () =>
     !visit.query.find ? "keys&separator=/" : visit.query.in === "paths and values" ? "recurse" : "keys";
-  // The index of a folder moves with each key below it.
+  // The index of a folder changes with each key below it.
   const listed = visit.follow(() => `kv/${segment(folder)}?${how()}`);
   const entry = visit.along(key && `kv/${segment(key)}`);
 
@@ -160,7 +160,7 @@ function editor(visit, key, entry) {
   };
   const saveOver = (base) => async () => {
     const typed = draft.text;
-    // A text area makes line feeds of all line ends.
+    // A text area converts all line endings to LF.
     const text = textOf(base?.Value)?.includes("\r\n") ? typed.replace(/\r?\n/g, "\r\n") : typed;
     const [saved] = await transact(visit, [
       write(key, { Value: valueOf(text), Flags: base?.Flags }, base?.ModifyIndex ?? 0),
@@ -191,17 +191,17 @@ function editor(visit, key, entry) {
   ];
 }
 
-/** Most keys and most characters of values in one transaction; a key takes up to three of its 128 operations. */
+/** Maximum keys and value characters per transaction; a key takes up to three of its 128 operations. */
 const KEYS_MAX = 42;
 const CHARACTERS_MAX = 400000;
 
-/** Describes a write that happens only if the key has this index; 0 demands that it is missing. */
+/** Describes a write that happens only if the key has this index; 0 requires it to be missing. */
 const write = (Key, { Value, Flags }, Index) => ({ Verb: "cas", Key, Value: Value ?? "", Flags, Index });
 
 /** Describes a removal that happens only if the key is unchanged. */
 const erase = ({ Key, ModifyIndex }) => ({ Verb: "delete-cas", Key, Index: ModifyIndex });
 
-/** Carries out operations on keys, all or none. Gives the keys that were written. */
+/** Applies KV operations atomically. Returns the written keys. */
 async function transact(visit, operations) {
   try {
     const response = await put(visit.here("txn"), stringify(operations.map((KV) => ({ KV }))));
@@ -213,7 +213,7 @@ async function transact(visit, operations) {
   }
 }
 
-/** Carries out the operations of each entry, in as few transactions as the limits allow. */
+/** Applies the operations of each entry, in as few transactions as the limits allow. */
 async function transactAll(visit, entries, operationsOf) {
   for (let first = 0, end = 0; first < entries.length; first = end) {
     let characters = 0;
@@ -276,7 +276,7 @@ function folderButtons(visit, folder) {
     const target = answer.replace(/\/*$/, "/").replace(/^\/+/, "");
     const entries = await read("recurse");
     const nameOf = (entry) => target + entry.Key.slice(folder.length);
-    // A transaction would stop at a key that exists, but only after those before it have been carried out.
+    // A transaction would stop at a key that exists, but only after those before it were applied.
     const existing = new Set(await read("keys", target));
     const taken = entries.map(nameOf).find((name) => existing.has(name));
     if (taken) throw new Error(`${taken} exists already. Nothing was changed.`);

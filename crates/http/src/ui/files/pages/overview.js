@@ -24,7 +24,7 @@ import {
   since,
 } from "../widgets.js";
 
-/** The first page: whether everything is all right, and if not, why and since when. */
+/** The first page: whether everything is healthy, and if not, why and since when. */
 export function overviewPage(visit) {
   // Without a leader no index moves, though servers come and go.
   const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 55 : 3));
@@ -102,9 +102,9 @@ function causeRow({ Node, Text, Status, Instances, Since, Services, More }) {
 }
 
 const KINDS = ["all", "status", "registration", "deregistration", "membership", "leadership"];
-/** Most changes that the servers keep. */
+/** Maximum changes that the servers retain. */
 const LIMIT_MAX = 10000;
-/** Milliseconds before and after the time that is asked for. */
+/** Milliseconds before and after the requested time. */
 const AROUND = 15 * 60000;
 const EVENTS_SHOWN = 20;
 
@@ -112,7 +112,7 @@ const EVENTS_SHOWN = 20;
 export function historyPage(visit) {
   const selection = () => {
     const { service, node, kind, around, limit } = visit.query;
-    // The field gives a time in the viewer's zone; without one this is NaN, which selects all.
+    // The field holds a local time; without one this is NaN, which selects all.
     const time = Date.parse(around);
     return {
       service,
@@ -164,7 +164,7 @@ export function historyPage(visit) {
 }
 
 const RESULTS_MAX = 20;
-/** Fewer characters than these are not sent to the servers: they would select nearly everything. */
+/** Shorter searches are not sent to the servers: they would match nearly everything. */
 const CHARACTERS_MIN = 3;
 
 /** One search over pages, services, tags, nodes, addresses, outputs of failing checks, and keys. */
