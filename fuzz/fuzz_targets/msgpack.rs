@@ -45,7 +45,7 @@ fn copy(value: &[u8], writer: &mut Writer<'_>) {
     } else if let Ok(text) = reader().text() {
         writer.text(text);
     } else if let Ok(bytes) = reader().octets() {
-        writer.octets(bytes);
+        writer.bytes(bytes);
     } else if let Ok(number) = reader().signed() {
         writer.signed(number);
     } else if let Ok(number) = reader().unsigned::<u64>() {

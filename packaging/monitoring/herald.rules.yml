@@ -53,18 +53,18 @@ groups:
           summary: "{{ $labels.job }} has failed members. Restart them or run herald force-leave."
 
       - alert: HeraldCatalogNearlyFull
-        expr: max by (job) (herald_catalog_octets / (herald_catalog_octets_max > 0)) > 0.8
+        expr: max by (job) (herald_catalog_bytes / (herald_catalog_max_bytes > 0)) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The catalog of {{ $labels.job }} uses more than 80% of limits.catalog_octets_max."
+          summary: "The catalog of {{ $labels.job }} uses more than 80% of limits.catalog_max_bytes."
 
       - alert: HeraldKeysNearlyFull
-        expr: max by (job) (herald_kv_octets / (herald_kv_octets_max > 0)) > 0.8
+        expr: max by (job) (herald_kv_bytes / (herald_kv_max_bytes > 0)) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The KV store of {{ $labels.job }} uses more than 80% of limits.kv_octets_max."
+          summary: "The KV store of {{ $labels.job }} uses more than 80% of limits.kv_max_bytes."
 
       - alert: HeraldSyncFailing
         expr: rate(herald_local_sync_failures_total[5m]) > 0

@@ -115,12 +115,12 @@ fn show_instances(instances: &Instances) {
 }
 
 fn show_answers(answers: &[ClientAnswer]) {
-    let head = row!["Client", "Status", "Records", "Octets", "TC", "Left out"];
+    let head = row!["Client", "Status", "Records", "Bytes", "TC", "Left out"];
     let mut rows = vec![head];
     rows.extend(answers.iter().map(|it| {
         let tc = if it.truncated { "yes" } else { "no" };
         let limit = it.limit.as_deref().unwrap_or("nothing");
-        row![it.client, it.status, it.records, it.octets, tc, limit]
+        row![it.client, it.status, it.records, it.bytes, tc, limit]
     }));
     print(&format!("\n{}", table(&rows)));
     for error in answers.iter().flat_map(|answer| &answer.errors).dedup() {

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use herald_base::document::{Node, Problem, SourceLocation, Value};
 
 use super::error::ConfigError;
-use super::{assemble, hcl, unsupported};
+use super::{assemble, deprecated, hcl, unsupported};
 
 /// Maximum size of a configuration file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
@@ -174,6 +174,8 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
 
 /// Normalises a file for merging, and appends its warnings to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
+    // Rename first, so that a setting given under both names is reported as a duplicate.
+    deprecated::rename(&mut node, warnings);
     warnings.extend(node.duplicate_key_warnings());
     warnings.extend(unsupported::ignored_warnings(&node));
     node.rename_to_alias("ui_config", "enabled", "ui");

@@ -11,6 +11,7 @@
 mod addresses;
 mod advertise;
 mod assemble;
+mod deprecated;
 mod error;
 mod hcl;
 mod identity;
@@ -95,15 +96,15 @@ keys! {
         /// would grow it; 0 means unlimited. Default: a quarter of the memory available to the
         /// process.
         max_catalog_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
-            => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
+            => integer("limits.catalog_max_bytes", 0..=i64::MAX).reloads(),
         /// Maximum memory for a server's KV store, in bytes. A full store rejects writes that would
         /// grow it; 0 means unlimited. Default: a quarter of the memory available to the process.
         max_kv_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
-            => integer("limits.kv_octets_max", 0..=i64::MAX).reloads(),
+            => integer("limits.kv_max_bytes", 0..=i64::MAX).reloads(),
         /// Maximum memory for a server's sessions, in bytes; each takes about 750. At the limit,
         /// new sessions are rejected; 0 means unlimited.
         max_session_bytes: u64 = 134_217_728
-            => integer("limits.session_octets_max", 0..=i64::MAX).reloads(),
+            => integer("limits.session_max_bytes", 0..=i64::MAX).reloads(),
         /// Services and checks of this node.
         local: local::Config
             = local::Config::new(identity.node_entry(), identity.server, identity.state_dir()) => nested(),

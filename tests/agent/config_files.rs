@@ -328,7 +328,7 @@ async fn reload_changes_the_http_connection_limit_per_client() {
 async fn reload_changes_the_catalog_memory_limit() {
     let directory = Directory::new();
     let set_limit = |bytes: u32| {
-        let text = json!({"limits": {"catalog_octets_max": bytes}}).to_string();
+        let text = json!({"limits": {"catalog_max_bytes": bytes}}).to_string();
         directory.write("limits.json", &text);
     };
     set_limit(1);
@@ -342,7 +342,7 @@ async fn reload_changes_the_catalog_memory_limit() {
     let refused = register("10.0.0.1").await;
     assert_eq!(refused.status, 429);
     let text = refused.text();
-    assert!(text.contains("limits.catalog_octets_max"), "{text}");
+    assert!(text.contains("limits.catalog_max_bytes"), "{text}");
     set_limit(0);
     reload(&agent).await;
     assert_eq!(register("10.0.0.1").await.status, 200);

@@ -9,7 +9,7 @@ use crate::support::in_process::{InProcessApi, config};
 
 /// Starts an agent with a small catalog limit, and returns it with a string that does not fit.
 async fn small_catalog() -> (TestAgent, String) {
-    let agent = TestAgent::with_config(r#"{"limits": {"catalog_octets_max": 30000}}"#).await;
+    let agent = TestAgent::with_config(r#"{"limits": {"catalog_max_bytes": 30000}}"#).await;
     (agent, "x".repeat(30_000))
 }
 

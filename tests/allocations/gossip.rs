@@ -177,7 +177,7 @@ pub(super) fn hostile_input_allocates_little() {
         };
         let limit = 2 * bytes.len() + (64 << 10);
         let allocated = change.bytes_allocated;
-        assert!(allocated <= limit, "{id}: {allocated} of {limit} octets");
+        assert!(allocated <= limit, "{id}: {allocated} of {limit} bytes");
     }
     assert!(rejected > 20, "{rejected}");
 }

@@ -81,7 +81,7 @@ async fn heartbeats_extend_the_wait_and_output_is_limited() {
     let lines = [&"x".repeat(4 << 20), "(output ends at 4194304 bytes)"];
     assert!(
         loud.out == expected_output(&lines, 0),
-        "{} octets; {}",
+        "{} bytes; {}",
         loud.out.len(),
         loud.err
     );

@@ -13,7 +13,7 @@ use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};
 
 /// The metric that counts unreachable nodes.
-const UNREACHABLE_METRIC: &str = "herald_catalog_nodes_doubted";
+const UNREACHABLE_METRIC: &str = "herald_catalog_nodes_unreachable";
 
 async fn register(agent: &Server, service: &str) {
     let body = json!({"Name": service, "Port": 80});
@@ -56,7 +56,7 @@ async fn dead_agent_leaves_answers_before_gossip_notices_and_returns_immediately
     let server = &cluster.servers[0];
     let explained = server.get("/v1/dns/explain?name=web.service.consul").await;
     let explained = explained.unwrap().to_string();
-    assert!(explained.contains("doubted"), "{explained}");
+    assert!(explained.contains("unreachable: "), "{explained}");
     assert_eq!(server.metric(UNREACHABLE_METRIC).await, Some(1));
 
     one.start();

@@ -139,7 +139,8 @@ fn with_fault<T>(
     // Box both futures first; the returned future would otherwise hold several copies of each.
     let mut queries = Box::pin(queries);
     let inject = Box::pin(async move {
-        wait_until(async || agent.metric("herald_http_blocked_reads").await >= Some(count)).await;
+        wait_until(async || agent.metric("herald_http_blocking_queries").await >= Some(count))
+            .await;
         fault.await;
     });
     async move {

@@ -57,7 +57,7 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
     let [health, _, _, query] = paths("dc2");
     let blocking = format!("{health}&index={}", read(&client, &health).await.2);
     let change = async {
-        wait_until(async || client.metric("herald_http_blocked_reads").await == Some(1)).await;
+        wait_until(async || client.metric("herald_http_blocking_queries").await == Some(1)).await;
         put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     };
     let (woken, ()) = tokio::join!(read(&client, &blocking), change);

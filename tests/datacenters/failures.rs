@@ -26,7 +26,8 @@ async fn remote_read_retries_on_the_next_server() {
         let index = &client.get("/v1/kv/k?dc=dc2").await.unwrap()[0]["ModifyIndex"];
         let path = format!("/v1/kv/k?dc=dc2&stale&index={index}");
         let fail_and_write = async {
-            wait_until(async || client.metric("herald_http_blocked_reads").await == Some(1)).await;
+            wait_until(async || client.metric("herald_http_blocking_queries").await == Some(1))
+                .await;
             dc2.servers[position].signal(signal);
             server.get("/v1/catalog/nodes?dc=dc2&stale").await.unwrap();
             wait_until(async || {

@@ -42,7 +42,7 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
         .await;
     wait_until(async || query_summary(server, "web.service.dc2.consul A").await == "NXDOMAIN")
         .await;
-    wait_until(async || server.metric("herald_views_foreign").await == Some(0)).await;
+    wait_until(async || server.metric("herald_views_remote").await == Some(0)).await;
 }
 
 /// Starts two datacenters with encrypted gossip, and with certificates if there is an `authority`.

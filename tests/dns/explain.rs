@@ -326,14 +326,14 @@ mod limits {
             limits(&explanation),
             [
                 Some("97 of 100: dns_config.udp_answer_limit is 3"),
-                Some("26 of 100: the message may have 1232 octets"),
+                Some("26 of 100: the message may have 1232 bytes"),
                 None,
             ]
         );
         assert!(explanation.answers.iter().all(|answer| !answer.truncated));
         let counts = explanation.answers.iter().map(|answer| answer.records);
         assert_eq!(counts.collect::<Vec<_>>(), [3, 74, 100]);
-        assert!(explanation.answers[1].octets <= 1232);
+        assert!(explanation.answers[1].bytes <= 1232);
     }
 
     #[tokio::test]
@@ -626,7 +626,7 @@ async fn invalid_query_is_rejected_with_its_value() {
         ),
         (
             "name=a..b",
-            "query parameter name \"a..b\" has a label of 0 octets, 1 to 63 are allowed",
+            "query parameter name \"a..b\" has a label of 0 bytes, 1 to 63 are allowed",
         ),
         (
             "name=a&type=NOPE",
@@ -652,7 +652,7 @@ async fn invalid_query_is_rejected_with_its_value() {
     assert!(
         reply
             .text()
-            .ends_with("takes 401 octets, at most 255 are allowed")
+            .ends_with("takes 401 bytes, at most 255 are allowed")
     );
     let reply = get(
         agent.http_address(),
@@ -740,10 +740,10 @@ Node  ID     Check  Since                 Output
 a     web-1  http   TIME
 b     web-2  http   TIME
 
-Client              Status   Records  Octets  TC  Left out
-UDP without EDNS    NOERROR  1        55      no  nothing
-UDP with EDNS 1232  NOERROR  1        66      no  nothing
-TCP                 NOERROR  1        66      no  nothing
+Client              Status   Records  Bytes  TC  Left out
+UDP without EDNS    NOERROR  1        55     no  nothing
+UDP with EDNS 1232  NOERROR  1        66     no  nothing
+TCP                 NOERROR  1        66     no  nothing
 
 Answer (UDP with EDNS 1232):
 v1.web.service.consul.\t5\tIN\tA\t10.0.0.2
@@ -753,10 +753,10 @@ v1.web.service.consul.\t5\tIN\tA\t10.0.0.2
     let (code, out, _) = run_explain(&agent, &["v3.web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
     let expected = "
-Client              Status    Records  Octets  TC  Left out
-UDP without EDNS    NXDOMAIN  0        89      no  nothing
-UDP with EDNS 1232  NXDOMAIN  0        100     no  nothing
-TCP                 NXDOMAIN  0        100     no  nothing
+Client              Status    Records  Bytes  TC  Left out
+UDP without EDNS    NXDOMAIN  0        89     no  nothing
+UDP with EDNS 1232  NXDOMAIN  0        100    no  nothing
+TCP                 NXDOMAIN  0        100    no  nothing
 
 Authority (UDP with EDNS 1232):
 service.consul.\t\t0\tIN\tSOA\tns.consul. hostmaster.consul. TIME 3600 600 86400 0
@@ -789,7 +789,7 @@ async fn the_command_prints_json_and_errors() {
         (
             &["a..b"],
             "Error explaining: Unexpected response code: 400 (query parameter name \"a..b\" has a \
-             label of 0 octets, 1 to 63 are allowed)\n",
+             label of 0 bytes, 1 to 63 are allowed)\n",
         ),
     ] {
         let (code, out, err) = run_explain(&agent, arguments).await;

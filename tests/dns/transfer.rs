@@ -118,7 +118,8 @@ async fn reload_raises_serial_above_secondary_and_applies_soa_settings() {
 async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let agent =
-        primary(json!({"notify": [socket.local_addr().unwrap()], "notify_pause": "500ms"})).await;
+        primary(json!({"notify": [socket.local_addr().unwrap()], "notify_interval": "500ms"}))
+            .await;
     let current = serial(&agent).await;
     let mut unanswered = 0;
     while unanswered < 2 {

@@ -170,6 +170,8 @@ async fn runs_are_counted_by_type_and_result() {
         let line = format!("herald_local_checks_by_status{{status=\"{result}\"}}");
         eventually(async || node.metric(&line).as_deref() == Some("1")).await;
     }
-    let start_delays = node.metric("herald_check_lateness_seconds_count").unwrap();
+    let start_delays = node
+        .metric("herald_check_start_delay_seconds_count")
+        .unwrap();
     assert!(start_delays.parse::<u64>().unwrap() >= 2, "{start_delays}");
 }

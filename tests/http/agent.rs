@@ -523,7 +523,7 @@ mod agent_info {
             ("", "Request decode failed: EOF"),
             (
                 r#"{"Key": "AAAA"}"#,
-                "Bad request: key has 3 octets, it must have 16, 24 or 32",
+                "Bad request: key has 3 bytes, it must have 16, 24 or 32",
             ),
             (r#"{"Key": "zz!"}"#, "Bad request: key is not base64 text"),
         ] {

@@ -648,14 +648,14 @@ mod bad_input {
                 "Invalid service address",
             ),
             (&named(""), "service name is empty"),
-            (&named("../x"), "label of 0 octets"),
+            (&named("../x"), "label of 0 bytes"),
             (
                 &named(&"x".repeat(64)),
-                "label of 64 octets, 1 to 63 are allowed",
+                "label of 64 bytes, 1 to 63 are allowed",
             ),
             (
                 &named(&["x"; 91].join(".")),
-                "181 octets, at most 180 are allowed",
+                "181 bytes, at most 180 are allowed",
             ),
             (
                 &check(r#""Status":"bogus""#),
@@ -797,7 +797,7 @@ mod blocking {
         crate::support::eventually(async || {
             api.metrics
                 .to_openmetrics()
-                .contains("herald_http_blocked_reads 1")
+                .contains("herald_http_blocking_queries 1")
         })
         .await;
         assert!(api.tasks.stop(Duration::from_secs(2)).await);

@@ -362,7 +362,7 @@ async fn filter_length_limit_is_exact() {
     assert!(
         reply
             .text()
-            .ends_with("filter has 8193 octets, at most 8192 are allowed")
+            .ends_with("filter has 8193 bytes, at most 8192 are allowed")
     );
 }
 

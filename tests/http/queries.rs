@@ -372,7 +372,7 @@ fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
             "name 'TAKEN' aliases an existing query name",
         ),
         ("Name", json!(id), "aliases an existing query ID"),
-        ("Name", json!("n".repeat(513)), "513 octets, at most 512"),
+        ("Name", json!("n".repeat(513)), "513 bytes, at most 512"),
         ("ID", json!(id), "ID must be empty"),
         ("Session", json!(id), "invalid session"),
         ("Session", json!("zz"), "invalid session \"zz\""),
@@ -460,7 +460,8 @@ async fn client_without_servers_returns_servfail_for_queries() {
 
 #[tokio::test]
 async fn queries_per_client_address_are_limited() {
-    let agent = TestAgent::with_config(r#"{"limits": {"client_queries_max": 1}}"#).await;
+    let agent =
+        TestAgent::with_config(r#"{"limits": {"max_prepared_queries_per_client": 1}}"#).await;
     let create = async |name| {
         let body = json!({"Name": name, "Service": {"Service": "web"}}).to_string();
         crate::kv::status_and_text(agent.http_address(), "POST query", &body).await
@@ -468,7 +469,7 @@ async fn queries_per_client_address_are_limited() {
     assert!(create("first").await.starts_with("200 "));
     let rejected = create("second").await;
     assert!(
-        rejected.starts_with("429 ") && rejected.contains("client_queries_max"),
+        rejected.starts_with("429 ") && rejected.contains("max_prepared_queries_per_client"),
         "{rejected}"
     );
     agent.stop().await;

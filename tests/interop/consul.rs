@@ -167,7 +167,7 @@ async fn consul_server_that_joins_a_herald_pool_is_rejected() {
             .text();
         metrics
             .lines()
-            .any(|line| line.starts_with("herald_gossip_refused") && !line.ends_with(" 0"))
+            .any(|line| line.starts_with("herald_gossip_rejected") && !line.ends_with(" 0"))
     })
     .await;
     assert!(herald.process.log().contains("'s'"));

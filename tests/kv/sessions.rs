@@ -68,7 +68,7 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
 
 #[tokio::test]
 async fn invalid_session_is_rejected() {
-    let agent = agent(json!({"node_sessions_max": 1})).await;
+    let agent = agent(json!({"max_sessions_per_node": 1})).await;
     let at = agent.http_address();
     agent
         .put(
@@ -114,7 +114,7 @@ async fn invalid_session_is_rejected() {
     create_session(at, json!({})).await;
     let rejected = status_and_text(at, "PUT session/create", "").await;
     assert!(
-        rejected.starts_with("429 ") && rejected.contains("node_sessions_max"),
+        rejected.starts_with("429 ") && rejected.contains("max_sessions_per_node"),
         "{rejected}"
     );
     agent.stop().await;

@@ -147,7 +147,7 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
         ("PUT kv/a%ff", "400 path is not UTF-8"),
         (
             &format!("PUT kv/{longest}k"),
-            "400 Invalid key: it has 4097 octets, at most 4096",
+            "400 Invalid key: it has 4097 bytes, at most 4096",
         ),
         ("DELETE kv/k?recurse=0", "200 true"),
     ] {
@@ -183,7 +183,7 @@ async fn blocking_query_on_a_missing_key_wakes_only_on_its_creation() {
 
 #[tokio::test]
 async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
-    let agent = TestAgent::with_config(r#"{"limits": {"kv_octets_max": 1000}}"#).await;
+    let agent = TestAgent::with_config(r#"{"limits": {"kv_max_bytes": 1000}}"#).await;
     let (at, value) = (agent.http_address(), "v".repeat(600));
     assert_eq!(status_and_text(at, "PUT kv/a", &value).await, "200 true");
     for (line, value) in [("PUT kv/b", value.clone()), ("PUT kv/a", value.repeat(2))] {
@@ -192,7 +192,7 @@ async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
             rejected.starts_with("429 failed inserting key"),
             "{rejected}"
         );
-        assert!(rejected.ends_with("(limits.kv_octets_max)"), "{rejected}");
+        assert!(rejected.ends_with("(limits.kv_max_bytes)"), "{rejected}");
     }
     assert_eq!(
         status_and_text(at, "PUT kv/a", &"w".repeat(600)).await,
@@ -207,7 +207,7 @@ async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
     for line in [
         "kv_entries 1",
         "kv_locks 1",
-        "kv_octets_max 1000",
+        "kv_max_bytes 1000",
         "sessions 1",
     ] {
         assert!(metrics.contains(&format!("\nherald_{line}")), "{line}");

@@ -25,8 +25,8 @@ const REASON_BYTES: usize = 256;
 /// removed or the limit is raised. Client agents recognize the rejection by the message's prefix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "failed inserting {entry}: the {table} table would take {bytes} octets of memory, at most {limit} \
-     are allowed (limits.{table}_octets_max)"
+    "failed inserting {entry}: the {table} table would take {bytes} bytes of memory, at most {limit} \
+     are allowed (limits.{table}_max_bytes)"
 )]
 pub struct TableFullError {
     /// The new entry, for example `service "web"`.
@@ -92,9 +92,9 @@ impl Capacity {
             let part = budget.table;
             #[expect(clippy::cast_precision_loss, reason = "a metric value")]
             metrics.register_gauge_fn(
-                &format!("{part}_octets_max"),
+                &format!("{part}_max_bytes"),
                 &format!(
-                    "Octets of {part}_octets at which new entries are rejected; 0 means unlimited"
+                    "Bytes of {part}_bytes at which new entries are rejected; 0 means unlimited"
                 ),
                 move || budget.max_bytes() as f64,
             );
@@ -218,7 +218,7 @@ impl TableBudget {
         if self.should_warn(held, limit) {
             tracing::warn!(
                 "the {table} table uses {held} bytes of memory; at {limit} new entries will be rejected \
-                 (limits.{table}_octets_max)"
+                 (limits.{table}_max_bytes)"
             );
         }
         let bytes = held.saturating_add(before).saturating_add(bytes);

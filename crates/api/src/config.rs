@@ -48,10 +48,10 @@ keys! {
                 .shown_as("SessionTTLMin", as_go_duration),
         /// Maximum number of sessions per node. A session belongs to the node of the agent that
         /// receives the request, unless the request names another.
-        max_sessions_per_node: usize = 10_000 => integer("limits.node_sessions_max", 1..=1_000_000),
+        max_sessions_per_node: usize = 10_000 => integer("limits.max_sessions_per_node", 1..=1_000_000),
         /// Maximum number of prepared queries created from one address, out of the 10,000 that a
         /// datacenter allows. Requests through a client agent count against the agent's address.
-        max_prepared_queries_per_client: usize = 5_000 => integer("limits.client_queries_max", 1..=10_000),
+        max_prepared_queries_per_client: usize = 5_000 => integer("limits.max_prepared_queries_per_client", 1..=10_000),
     }
 }
 

@@ -121,7 +121,8 @@ impl MethodError {
         let has = |words| inner.contains(words);
         // Check for rejections first: they quote names, which may contain any words.
         let kind = match is_rejection_message(inner) {
-            true if has("_octets_max)") => RemoteError::Full,
+            // Earlier builds name the limit by its old name.
+            true if has("_max_bytes)") || has("_octets_max)") => RemoteError::Full,
             true if has("is reserved by node") => RemoteError::NameTaken,
             true => RemoteError::Rejected,
             false if has("Permission denied") || has("ACL not found") => RemoteError::Denied,

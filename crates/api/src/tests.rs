@@ -168,7 +168,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         "{text}"
     );
     assert!(
-        text.ends_with("at most 1 are allowed (limits.catalog_octets_max)"),
+        text.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"),
         "{text}"
     );
     let mut checked = register("web", 1);

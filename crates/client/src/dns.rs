@@ -94,7 +94,7 @@ pub enum DnsQueryError {
 pub struct Answer {
     /// The message.
     pub message: Message,
-    /// Its length, in octets.
+    /// Its length, in bytes.
     pub bytes: usize,
     /// Time since the query was sent.
     pub elapsed: Duration,

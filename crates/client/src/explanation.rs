@@ -109,7 +109,7 @@ pub struct ClientAnswer {
     /// The number of records in the answer section.
     pub records: usize,
     /// Length of the message.
-    pub octets: usize,
+    pub bytes: usize,
     /// Whether TC is set.
     pub truncated: bool,
     /// Codes and texts of extended errors (RFC 8914).

@@ -83,7 +83,7 @@ impl Reply {
 /// allocate in the steady state.
 pub trait Handler: Send + 'static {
     /// Answers the query in `buffer[..received.length]` by overwriting it. `buffer` is as long as
-    /// the longest possible answer (65,535 octets).
+    /// the longest possible answer (65,535 bytes).
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
 
     /// Answers on the slow path, using the upstream results fetched so far. [`Reply::Slow`] leaves

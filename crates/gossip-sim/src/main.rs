@@ -210,7 +210,7 @@ fn cost(count: usize) -> Result<(), String> {
     idle_minute(&mut network)?;
     let member = bytes / count;
     println!(
-        "memory: {member} octets a member, {} for each node that it knows",
+        "memory: {member} bytes a member, {} for each node that it knows",
         member / count
     );
     Ok(())
@@ -222,8 +222,8 @@ fn print_cost(count: usize, time: Duration, traffic: Traffic, elapsed: Duration)
     let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();
     let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
     println!(
-        "  for each member and second: {:.1} packets, {:.1} messages, {:.0} octets; {:.2} streams, \
-         {:.0} octets; {:.1} us of time",
+        "  for each member and second: {:.1} packets, {:.1} messages, {:.0} bytes; {:.2} streams, \
+         {:.0} bytes; {:.1} us of time",
         each(traffic.packets),
         each(traffic.messages),
         each(traffic.packet_bytes),

@@ -23,7 +23,7 @@ const MAX_FILE_BYTES: u64 = 16 << 10;
 
 /// An AES-128, AES-192 or AES-256 key. The `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
-#[debug("Key({} octets)", _0.len())]
+#[debug("Key({} bytes)", _0.len())]
 pub struct Key(Box<[u8]>);
 
 /// The input is not a valid key.
@@ -33,7 +33,7 @@ pub enum KeyError {
     #[error("key is not base64 text")]
     Base64,
     /// The key has the wrong length.
-    #[error("key has {bytes} octets, it must have 16, 24 or 32")]
+    #[error("key has {bytes} bytes, it must have 16, 24 or 32")]
     Length {
         /// Actual length in bytes.
         bytes: usize,
@@ -220,7 +220,7 @@ pub enum LoadError {
     #[error("the keyring file cannot be read")]
     Read(#[source] io::Error),
     /// The file exceeds the size limit.
-    #[error("the keyring file is longer than {MAX_FILE_BYTES} octets")]
+    #[error("the keyring file is longer than {MAX_FILE_BYTES} bytes")]
     TooLarge,
     /// The file is not a JSON array of strings.
     #[error("the keyring file is not a JSON array of base64 keys")]

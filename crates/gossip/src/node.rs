@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A node's name in the pool, 1 to 255 octets.
+/// A node's name in the pool, 1 to 255 bytes.
 pub type Name = Arc<str>;
 
 /// Tags of a member.

@@ -86,7 +86,7 @@ impl SnapshotFile {
             .truncate(false)
             .open(path)?;
         if file.metadata()?.len() > MAX_FILE_BYTES {
-            let text = format!("snapshot is longer than {MAX_FILE_BYTES} octets");
+            let text = format!("snapshot is longer than {MAX_FILE_BYTES} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let mut content = Vec::new();

@@ -118,8 +118,8 @@ where
 metrics! {
     /// Metrics of journal writes.
     pub(super) struct JournalMetrics {
-        writes: Counter = "local_kept_writes", "Writes of registrations to the disk";
-        failures: Counter = "local_kept_failures", "Writes to the disk that failed";
+        writes: Counter = "local_journal_writes", "Writes of registrations to the disk";
+        failures: Counter = "local_journal_failures", "Writes to the disk that failed";
     }
 }
 

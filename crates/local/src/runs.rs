@@ -31,7 +31,7 @@ metrics! {
         in_flight: Gauge = "check_runs_in_flight", "Runs of checks in flight";
         runs: Counter[kind, result] = "check_runs", "Runs of checks by type and result";
         // From 1 ms to 16 s.
-        start_delay: Histogram = "check_lateness_seconds",
+        start_delay: Histogram = "check_start_delay_seconds",
             "Delay between the scheduled and the actual start of a check run",
             Histogram::new(exponential_buckets(0.001, 2.0, 15));
     }

@@ -65,7 +65,7 @@ pub enum ProposeError {
     #[error("No cluster leader")]
     NoLeader,
     /// The command is too large for one log entry. Nothing changed, and a retry would fail again.
-    #[error("write has {bytes} octets, at most {limit} are taken at once")]
+    #[error("write has {bytes} bytes, at most {limit} are taken at once")]
     TooLarge {
         /// The encoded size of the command, in bytes.
         bytes: usize,

@@ -101,11 +101,11 @@ pub enum ClusterRelation {
 /// An encoded command (`store::read_local`). It is encoded once, and the same bytes go on the wire and
 /// on every server's disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
-#[display("a command of {} octets", _0.len())]
-pub struct Proposal(#[serde(with = "octet_string")] pub Bytes);
+#[display("a command of {} bytes", _0.len())]
+pub struct Proposal(#[serde(with = "byte_string")] pub Bytes);
 
 /// Serialises [`Bytes`] as one byte string rather than as a sequence.
-pub(super) mod octet_string {
+pub(super) mod byte_string {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
 

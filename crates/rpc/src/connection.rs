@@ -138,7 +138,7 @@ impl Server {
                 }
             }
             protocol::RAFT => {
-                let raft = self.raft.as_ref().ok_or(RejectReason::Octet)?;
+                let raft = self.raft.as_ref().ok_or(RejectReason::ProtocolByte)?;
                 self.metrics.accepted.with(["raft"]).inc();
                 raft.serve(Box::new(connection), peer).await;
                 self.notify_disconnect(peer);
@@ -148,7 +148,7 @@ impl Server {
                 self.warn_subscribe_unsupported(peer);
                 return Err(RejectReason::Subscribe);
             }
-            _ => return Err(RejectReason::Octet),
+            _ => return Err(RejectReason::ProtocolByte),
         }
         Ok(())
     }

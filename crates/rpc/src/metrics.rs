@@ -26,7 +26,7 @@ pub(super) enum RejectReason {
     /// A streaming subscription from a newer agent.
     Subscribe,
     /// No handler serves this protocol byte.
-    Octet,
+    ProtocolByte,
     /// The protocol is for servers only, and the certificate is not a server's.
     Role,
 }
@@ -36,7 +36,7 @@ metrics! {
     pub(super) struct RpcMetrics {
         pub(super) open: Gauge = "rpc_connections", "Open connections";
         pub(super) streams: Gauge = "rpc_streams", "Open streams of sessions";
-        pub(super) streams_rejected: Counter = "rpc_streams_refused",
+        pub(super) streams_rejected: Counter = "rpc_streams_rejected",
             "Streams reset because there were too many";
         pub(super) calls: Counter = "rpc_calls", "Calls answered";
         pub(super) failures: Counter = "rpc_calls_failed", "Calls answered with an error";
@@ -44,13 +44,13 @@ metrics! {
             "Calls whose caller disconnected before the response";
         pub(super) streams_overflowed: Counter = "rpc_streams_overflowed",
             "Streams reset because their session had too many unread bytes";
-        pub(super) responses_rejected: Counter = "rpc_answers_refused",
+        pub(super) responses_rejected: Counter = "rpc_responses_rejected",
             "Responses replaced by an error because too many were waiting to be sent";
         pub(super) accept_failures: Counter = "rpc_accept_failures",
             "Failed attempts to accept a connection";
         pub(super) accepted: Counter[kind] = "rpc_connections_accepted",
             "Accepted connections, by protocol";
-        pub(super) rejected: Counter[reason] = "rpc_connections_refused",
+        pub(super) rejected: Counter[reason] = "rpc_connections_rejected",
             "Rejected connections, by reason";
         pub(super) muxes: Counter[reason] = "rpc_sessions_ended", "Sessions that ended, by reason";
     }

@@ -15,7 +15,7 @@ pub fn register(reader: &Reader, metrics: &Metrics) {
     let help = "Nodes in the catalog";
     gauge("catalog_nodes", help, |it| it.catalog().node_count() as f64);
     let help = "Nodes whose agents the servers cannot reach but that are not yet declared dead";
-    gauge("catalog_nodes_doubted", help, |it| {
+    gauge("catalog_nodes_unreachable", help, |it| {
         it.catalog().unreachable_count() as f64
     });
     let help = "Service names in the catalog";
@@ -33,7 +33,7 @@ pub fn register(reader: &Reader, metrics: &Metrics) {
             .map(|status| (status.as_str(), state.check_count(status) as f64))
     });
     let help = "Estimated memory of the catalog in bytes, the same on every server";
-    gauge("catalog_octets", help, |it| it.catalog().bytes() as f64);
+    gauge("catalog_bytes", help, |it| it.catalog().bytes() as f64);
     let help = "Last log index published in the catalog";
     gauge("catalog_index", help, |it| it.applied().0 as f64);
     gauge("kv_entries", "Keys", |it| {
@@ -46,12 +46,12 @@ pub fn register(reader: &Reader, metrics: &Metrics) {
         it.state().kv.delays.count() as f64
     });
     let help = "Estimated memory of keys and values in bytes, the same on every server";
-    gauge("kv_octets", help, |it| it.state().kv.bytes() as f64);
+    gauge("kv_bytes", help, |it| it.state().kv.bytes() as f64);
     gauge("sessions", "Sessions", |it| {
         it.state().sessions.count() as f64
     });
     let help = "Estimated memory of sessions in bytes, the same on every server";
-    gauge("session_octets", help, |it| {
+    gauge("session_bytes", help, |it| {
         it.state().sessions.bytes() as f64
     });
     gauge("history_entries", "Entries in the history", |it| {

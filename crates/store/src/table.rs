@@ -93,7 +93,7 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
         self.rows.len()
     }
 
-    /// Estimates the memory of the rows, in octets.
+    /// Estimates the memory of the rows, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -234,7 +234,7 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
     }
 
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
-        entry.record("octets after the last field of a row", |fields| {
+        entry.record("bytes after the last field of a row", |fields| {
             // The first entry of a section holds the indexes and tombstones; the rest are rows.
             if self.last_change == Index::ZERO {
                 (self.last_change, self.last_pruned) = fields.required()?;

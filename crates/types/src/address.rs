@@ -74,7 +74,7 @@ fn host_name_problem(host: &str) -> Option<String> {
         return Some(format!("it has the character {character:?}"));
     } else if bare.len() > MAX_HOST_BYTES {
         return Some(format!(
-            "it has {} octets, at most {MAX_HOST_BYTES} are allowed",
+            "it has {} bytes, at most {MAX_HOST_BYTES} are allowed",
             bare.len()
         ));
     } else if bare
@@ -194,7 +194,7 @@ mod tests {
             ("a..b", "each label"),
             (".", "each label"),
             (&"a".repeat(64), "each label"),
-            (&["a"; 128].join("."), "255 octets"),
+            (&["a"; 128].join("."), "255 bytes"),
         ] {
             let error = text.parse::<Address>().unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");

@@ -24,7 +24,7 @@ pub enum NameError {
         what: &'static str,
     },
     /// The name is longer than herald accepts.
-    #[error("{what} has {bytes} octets, at most {max} are allowed")]
+    #[error("{what} has {bytes} bytes, at most {max} are allowed")]
     Length {
         /// The kind of name.
         what: &'static str,
@@ -35,14 +35,14 @@ pub enum NameError {
     },
     /// A dot-separated label is empty or too long, so no DNS query could contain the name.
     #[error(
-        "{what} {name:?} has a label of {bytes} octets, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
+        "{what} {name:?} has a label of {bytes} bytes, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
     )]
     Label {
         /// The kind of name.
         what: &'static str,
         /// The rejected input.
         name: String,
-        /// Length of the label, in octets.
+        /// Length of the label, in bytes.
         bytes: usize,
     },
 }
@@ -221,15 +221,15 @@ name! {
     ServiceName, "service name", validate_labels
 }
 name! {
-    /// Id of a service instance, unique on its node: 1 to 1,024 octets of any kind.
+    /// Id of a service instance, unique on its node: 1 to 1,024 bytes of any kind.
     ServiceId, "service id", |what, text| validate_length(what, text, MAX_ID_BYTES)
 }
 name! {
-    /// Id of a check, unique on its node: 1 to 1,024 octets of any kind.
+    /// Id of a check, unique on its node: 1 to 1,024 bytes of any kind.
     CheckId, "check id", |what, text| validate_length(what, text, MAX_ID_BYTES)
 }
 
-/// Name of a datacenter: one DNS label in lower case, 1 to 63 octets (RFC 1035 §2.3.4) of
+/// Name of a datacenter: one DNS label in lower case, 1 to 63 bytes (RFC 1035 §2.3.4) of
 /// letters, digits, `-` and `_`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
 pub struct Datacenter(Arc<str>);
@@ -244,7 +244,7 @@ pub enum DatacenterError {
         name: String,
     },
     /// Empty, or longer than a DNS label.
-    #[error("datacenter has {bytes} octets, 1 to 63 are allowed")]
+    #[error("datacenter has {bytes} bytes, 1 to 63 are allowed")]
     Length {
         /// Actual length in bytes.
         bytes: usize,

@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(read("").unwrap(), "");
         for (text, reason) in [
             ("dc2 dc3", "may only have letters"),
-            ("dc2,,dc3", "has 0 octets"),
+            ("dc2,,dc3", "has 0 bytes"),
             ("a,b,c,d,e,f,g,h,i", "9 datacenters, at most 8"),
         ] {
             let error = read(text).unwrap_err().to_string();

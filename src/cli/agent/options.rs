@@ -83,7 +83,7 @@ flags! {
     /// `HERALD_CLIENT_INTERFACE` or `CONSUL_CLIENT_INTERFACE`, which take an interface name.
     "client" Text("addresses") => "client_addr",
     /// Maximum bytes of a check's output to store. Default 4096.
-    "check_output_max_size" Number("octets") => "check_output_max_size",
+    "check_output_max_size" Number("bytes") => "check_output_max_size",
     /// Directory for state that must survive a restart.
     "data-dir" Text("path") => "data_dir",
     /// Name of the datacenter. Default dc1.
@@ -114,7 +114,7 @@ flags! {
     /// directory means herald.log in that directory.
     "log-file" Text("path") => "log_file",
     /// Size in bytes at which the log file is rotated; 0 means unlimited. Default 0.
-    "log-rotate-bytes" Number("octets") => "log_rotate_bytes",
+    "log-rotate-bytes" Number("bytes") => "log_rotate_bytes",
     /// Age at which the log file is rotated. Default 24h.
     "log-rotate-duration" Text("duration") => "log_rotate_duration",
     /// Number of rotated log files to retain; 0 retains all, -1 none. Default 0.

@@ -21,7 +21,7 @@ pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, Str
     if text.len() > MAX_TEMPLATE_BYTES {
         let bytes = text.len();
         return Err(format!(
-            "address template of {bytes} octets, at most {MAX_TEMPLATE_BYTES} are allowed"
+            "address template of {bytes} bytes, at most {MAX_TEMPLATE_BYTES} are allowed"
         ));
     }
     let mut expanded = String::new();

@@ -130,7 +130,7 @@ fn invalid_keys_and_join_addresses_are_rejected_with_location() {
     assert_errors(&[
         (
             r#""encrypt": "c2hvcnQ=""#,
-            "encrypt: key has 5 octets, it must have 16, 24 or 32",
+            "encrypt: key has 5 bytes, it must have 16, 24 or 32",
         ),
         (r#""encrypt": "x y""#, "encrypt: key is not base64 text"),
         (

@@ -114,12 +114,12 @@ fn every_setting_reaches_its_component() {
             "node_ttl": "11s", "only_passing": true, "queueing_deadline": "50ms",
             "reverse_zones": ["10.in-addr.arpa"], "service_ttl": {"*": "5s", "Web*": "23s"},
             "soa": {"expire": 4, "min_ttl": 3, "refresh": 2, "retry": 1},
-            "tcp_connections_max": 17, "udp_answer_limit": 5, "udp_response_max": 4096,
+            "max_tcp_conns": 17, "udp_answer_limit": 5, "max_udp_size": 4096,
             "workers": 2
         },
         "domain": "Example.", "enable_local_script_checks": true, "enable_script_checks": true,
         "leave_on_terminate": true, "skip_leave_on_interrupt": false,
-        "limits": {"catalog_octets_max": 1000000, "http_max_conns_per_client": 21},
+        "limits": {"catalog_max_bytes": 1000000, "http_max_conns_per_client": 21},
         "log_json": true, "log_level": "warn",
         "node_id": "11111111-2222-3333-4444-555555555555", "node_meta": {"rack": "7"},
         "node_name": "n1", "pid_file": "/p",
@@ -177,7 +177,7 @@ fn dns_config_reaches_dns_options() {
             "node_ttl": "11s", "only_passing": true, "reverse_zones": ["10.in-addr.arpa"],
             "service_ttl": {"*": "5s", "Web*": "23s"},
             "soa": {"expire": 4, "min_ttl": 3, "refresh": 2, "retry": 1},
-            "udp_answer_limit": 5, "udp_response_max": 4096
+            "udp_answer_limit": 5, "max_udp_size": 4096
         }}"#,
     )
     .unwrap()
@@ -302,8 +302,8 @@ fn range_error_names_the_limit() {
         ),
         (r#"{"ports": {"http": -2}}"#, ["ports.http", "-2", "-1"]),
         (
-            r#"{"dns_config": {"udp_response_max": 511}}"#,
-            ["udp_response_max", "511", "512"],
+            r#"{"dns_config": {"max_udp_size": 511}}"#,
+            ["max_udp_size", "511", "512"],
         ),
         (
             r#"{"dns_config": {"udp_answer_limit": 0}}"#,
@@ -934,16 +934,45 @@ fn transfer_key_is_validated_and_secret_is_hidden() {
         ),
         (
             r#""key_name": "k", "key_secret": "hiddenAA""#,
-            "has 6 octets, at least 16",
+            "has 6 bytes, at least 16",
         ),
         (r#""allow": ["10.0.0.1"]"#, "is not a network"),
         (r#""notify": ["ns.example"]"#, "needs an IP address"),
-        (r#""records_max": 0"#, "from 1 to 1000"),
+        (r#""max_records_per_type": 0"#, "from 1 to 1000"),
     ] {
         let complaint = load_error(&transfer(keys));
         assert!(
             complaint.contains(expected) && !complaint.contains("hidden"),
             "{complaint}"
         );
+    }
+}
+
+#[test]
+fn old_name_of_a_setting_works_with_a_warning() {
+    for (block, old, new) in deprecated::RENAMED {
+        let value = match new {
+            "notify_interval" => serde_json::json!("7s"),
+            _ if new.ends_with("_bytes") => 77_777_777.into(),
+            _ => 777.into(),
+        };
+        let with_name = |name: &str| {
+            let nest = |inner, key: &str| serde_json::json!({key: inner});
+            let mut file = block.rsplit('.').fold(nest(value.clone(), name), nest);
+            file["node_id"] = "11111111-2222-3333-4444-555555555555".into();
+            read(&file.to_string()).unwrap()
+        };
+        let (mut renamed, current) = (with_name(old), with_name(new));
+
+        let warnings = std::mem::take(&mut renamed.warnings);
+        let expected = format!("{block}.{old}: is deprecated: use {block}.{new}");
+        assert!(
+            warnings
+                .iter()
+                .any(|it| it.to_string().ends_with(&expected)),
+            "{warnings:?}"
+        );
+        renamed.warnings.clone_from(&current.warnings);
+        assert_eq!(format!("{renamed:?}"), format!("{current:?}"));
     }
 }

@@ -54,7 +54,7 @@ pub const MAX_REGEXES: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
     /// The filter is too long.
-    #[error("filter has {0} octets, at most {MAX_FILTER_BYTES} are allowed")]
+    #[error("filter has {0} bytes, at most {MAX_FILTER_BYTES} are allowed")]
     Length(usize),
     /// The filter does not follow the grammar.
     #[error("{0}")]

@@ -49,9 +49,9 @@ fn reencode<'a, T: Decode<'a> + Encode>(bytes: &'a [u8]) -> Option<Vec<u8>> {
 }
 
 macro_rules! settle_all {
-    ($octets:ident: $($record:ty),* $(,)?) => {
+    ($bytes:ident: $($record:ty),* $(,)?) => {
         $(
-            if let Some(first) = reencode::<$record>($octets) {
+            if let Some(first) = reencode::<$record>($bytes) {
                 assert_eq!(reencode::<$record>(&first), Some(first.clone()), stringify!($record));
             }
         )*

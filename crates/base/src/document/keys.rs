@@ -24,8 +24,8 @@ use herald_types::duration;
 ///     pub struct Limits {
 ///         /// Most services.
 ///         services_max: usize = 65_536,
-///         /// Most octets of output.
-///         output_octets_max: usize = 4_096 => integer("output_max", 1..=9_999).reloads(),
+///         /// Most bytes of output.
+///         max_output_bytes: usize = 4_096 => integer("output_max", 1..=9_999).reloads(),
 ///     }
 /// }
 /// ```

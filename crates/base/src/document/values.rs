@@ -104,7 +104,7 @@ pub fn parse_domain(text: &str) -> Result<String, String> {
             "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
         )),
         bytes => Err(format!(
-            "domain has {bytes} octets, at most {MAX_DOMAIN_BYTES} are allowed"
+            "domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed"
         )),
     }
 }
@@ -140,7 +140,7 @@ pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     match secret.len() {
         MIN_SECRET_BYTES.. => Ok(secret),
         bytes => Err(format!(
-            "the secret has {bytes} octets, at least {MIN_SECRET_BYTES} are needed"
+            "the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"
         )),
     }
 }

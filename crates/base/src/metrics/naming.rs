@@ -49,7 +49,7 @@ pub enum NamingError {
     #[error("a prefix must not be empty")]
     Empty,
     /// The prefix is too long.
-    #[error("prefix has {bytes} octets, at most {MAX_PREFIX_BYTES} are allowed")]
+    #[error("prefix has {bytes} bytes, at most {MAX_PREFIX_BYTES} are allowed")]
     Length {
         /// Its length.
         bytes: usize,
@@ -164,6 +164,6 @@ mod tests {
         assert_eq!(Naming::validate_prefix("a.b").unwrap(), "a_b");
         let long = "a".repeat(129);
         let error = Naming::validate_prefix(&long).unwrap_err().to_string();
-        assert_eq!(error, "prefix has 129 octets, at most 128 are allowed");
+        assert_eq!(error, "prefix has 129 bytes, at most 128 are allowed");
     }
 }

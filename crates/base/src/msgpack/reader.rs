@@ -10,7 +10,7 @@ pub enum ReadError {
     #[error("the input ends inside a value")]
     Truncated,
     /// A value of another type was expected.
-    #[error("octet {marker:#04x} does not begin {expected}")]
+    #[error("byte {marker:#04x} does not begin {expected}")]
     Type {
         /// First byte of the value.
         marker: u8,
@@ -27,7 +27,7 @@ pub enum ReadError {
     #[error("values are nested deeper than {MAX_DEPTH}")]
     Depth,
     /// The value exceeds its size limit.
-    #[error("value is longer than {max_bytes} octets")]
+    #[error("value is longer than {max_bytes} bytes")]
     Limit {
         /// The limit.
         max_bytes: usize,
@@ -143,7 +143,7 @@ impl<'a> Reader<'a> {
             0xd9 | 0xc4 => self.length::<1>()?,
             0xda | 0xc5 => self.length::<2>()?,
             0xdb | 0xc6 => self.length::<4>()?,
-            marker => return Err(unexpected(marker, "text or octets")),
+            marker => return Err(unexpected(marker, "text or bytes")),
         };
         self.take(count)
     }

@@ -204,7 +204,7 @@ fn length_beyond_input_is_rejected_immediately() {
 #[test]
 fn wrong_type_error_names_expected_type() {
     let error = Reader::new(&[0xc3]).map().unwrap_err();
-    assert_eq!(error.to_string(), "octet 0xc3 does not begin a map");
+    assert_eq!(error.to_string(), "byte 0xc3 does not begin a map");
     assert!(Reader::new(&[0x01]).array().is_err());
     assert!(Reader::new(&[0x01]).bytes().is_err());
     assert!(Reader::new(&[0x02]).boolean().is_err());

@@ -138,7 +138,7 @@ impl<V> SlotCache<V> {
     }
 }
 
-/// A keyed hash of short names: multiply and fold, eight octets at a time.
+/// A keyed hash of short names: multiply and fold, eight bytes at a time.
 fn hash(seed: u64, key: &[u8]) -> u64 {
     let mix = |state: u64, word: u64| {
         let product = u128::from(state ^ word) * 0x9e37_79b9_7f4a_7c15_u128;

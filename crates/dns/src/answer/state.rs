@@ -128,7 +128,7 @@ pub(crate) enum ClientKind {
     #[display("clients without EDNS")]
     Plain,
     /// UDP with this EDNS size.
-    #[display("clients that announce {_0} octets")]
+    #[display("clients that announce {_0} bytes")]
     Edns(u16),
 }
 

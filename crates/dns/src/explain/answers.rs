@@ -173,7 +173,7 @@ pub(super) fn describe(
             client: client.name.to_owned(),
             status: dig::mnemonic(message.metadata.response_code),
             records: message.answers.len(),
-            octets: reply.len(),
+            bytes: reply.len(),
             truncated: message.metadata.truncation,
             errors: errors.map(|(code, text)| error_text(code, &text)).collect(),
             limit: describe_limit(client, settings, qtype, message, possible),
@@ -215,7 +215,7 @@ fn describe_limit(
                 .max_datagram_bytes(CLIENT_ADDRESS.ip(), accepted)
                 .into(),
         };
-        format!("the message may have {size} octets")
+        format!("the message may have {size} bytes")
     };
     let omitted = possible - written;
     Some(format!("{omitted} of {possible}: {reason}"))

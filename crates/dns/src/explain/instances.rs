@@ -68,7 +68,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
         let result = view.and_then(|view| {
             if view.unreachable && has_reachable {
                 return Err(format!(
-                    "doubted: {UNREACHABLE_REASON}, others are answered"
+                    "unreachable: {UNREACHABLE_REASON}, others are answered"
                 ));
             }
             let record = question.record(&view, has_addresses)?;
@@ -109,7 +109,7 @@ impl Candidate<'_> {
         }
         if view.unreachable {
             parts.push(format!(
-                "doubted: {UNREACHABLE_REASON}, but there is no other"
+                "unreachable: {UNREACHABLE_REASON}, but there is no other"
             ));
         }
         parts.join(", ")

@@ -49,7 +49,7 @@ keys! {
     pub struct TcpLimits {
         /// Maximum number of concurrent DNS connections over TCP. Further connections are closed
         /// immediately.
-        max_connections: usize = 1_024 => integer("dns_config.tcp_connections_max", 1..=1_000_000),
+        max_connections: usize = 1_024 => integer("dns_config.max_tcp_conns", 1..=1_000_000),
         /// Maximum number of connections per client address. Further connections are closed
         /// immediately.
         max_client_connections: usize = 256,

@@ -214,14 +214,14 @@ impl DnsMetrics {
                 "Open TCP connections",
                 Gauge::default(),
             ),
-            tcp_rejected: register("dns_tcp_turned_away", "Connections over the limit"),
+            tcp_rejected: register("dns_tcp_rejected", "Connections over the limit"),
             accept_errors: register("dns_tcp_accept_errors", "Accepts that failed"),
             slow_path_rejected: register(
-                "dns_slow_full",
+                "dns_slow_path_rejected",
                 "Queries rejected because the slow path was full",
             ),
             slow_path_timeouts: register(
-                "dns_slow_late",
+                "dns_slow_path_timeouts",
                 "Queries that timed out on the slow path",
             ),
             sockets,
@@ -266,7 +266,11 @@ impl DnsMetrics {
             MetricKind::Sum(|row| &row.send_errors),
         );
         let help = "Queries handed to the slow path";
-        register_sum("dns_slow", help, MetricKind::Sum(|row| &row.slow));
+        register_sum(
+            "dns_slow_path_queries",
+            help,
+            MetricKind::Sum(|row| &row.slow),
+        );
         let help = "Queries dropped because answering them panicked: a bug";
         register_sum("dns_panics", help, MetricKind::Sum(|row| &row.panics));
         let help = "Datagrams the kernel dropped";

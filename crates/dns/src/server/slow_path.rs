@@ -390,7 +390,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) 
     *rcode = recursion_available | (*rcode & 0x10) | 2;
     let opt: [u8; 17] = {
         let [high, low] = (code as u16).to_be_bytes();
-        // Root, type 41, 1,232 octets, no flags, one option of two octets (RFC 6891 §6.1.2,
+        // Root, type 41, 1,232 bytes, no flags, one option of two bytes (RFC 6891 §6.1.2,
         // RFC 8914 §2).
         [
             0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,

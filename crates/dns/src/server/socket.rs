@@ -425,8 +425,8 @@ mod system {
         Ok(())
     }
 
-    pub(super) fn set_receive_buffer(socket: &UdpSocket, octets: usize) -> io::Result<()> {
-        SockRef::from(socket).set_recv_buffer_size(octets)
+    pub(super) fn set_receive_buffer(socket: &UdpSocket, bytes: usize) -> io::Result<()> {
+        SockRef::from(socket).set_recv_buffer_size(bytes)
     }
 
     pub(super) fn inode(_: &UdpSocket) -> Option<u64> {
@@ -435,11 +435,11 @@ mod system {
 
     pub(super) fn send(
         socket: &UdpSocket,
-        octets: &[u8],
+        bytes: &[u8],
         target: SocketAddr,
         _: Option<LocalAddress>,
     ) -> io::Result<usize> {
-        socket.send_to(octets, target)
+        socket.send_to(bytes, target)
     }
 }
 

@@ -91,7 +91,7 @@ enum CloseReason {
     Peer(#[from] io::Error),
     #[error("the peer stalled")]
     Stalled,
-    #[error("a message of {0} octets is too short for a query")]
+    #[error("a message of {0} bytes is too short for a query")]
     Runt(usize),
     #[error("the agent is stopping")]
     Stopping,

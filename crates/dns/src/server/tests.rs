@@ -652,10 +652,7 @@ mod tcp {
         }
         assert!(is_closed(&mut engine.connect()));
         let text = engine.metrics.to_openmetrics();
-        assert!(
-            text.contains("herald_dns_tcp_turned_away_total 1"),
-            "{text}"
-        );
+        assert!(text.contains("herald_dns_tcp_rejected_total 1"), "{text}");
         assert!(text.contains("herald_dns_tcp_connections 2"), "{text}");
         open[0].write_all(&framed(&query(2))).unwrap();
         assert_eq!(read_framed(&mut open[0])[..2], [0, 2]);
@@ -720,8 +717,8 @@ mod slow_path {
         for line in [
             "herald_dns_questions_total{transport=\"udp\",type=\"SRV\"} 1",
             "herald_dns_questions_total{transport=\"tcp\",type=\"SRV\"} 2",
-            "herald_dns_slow_total{transport=\"udp\"} 1",
-            "herald_dns_slow_total{transport=\"tcp\"} 2",
+            "herald_dns_slow_path_queries_total{transport=\"udp\"} 1",
+            "herald_dns_slow_path_queries_total{transport=\"tcp\"} 2",
             "herald_dns_stale_answers_total{transport=\"udp\"} 1",
             "herald_dns_stale_answers_total{transport=\"tcp\"} 2",
         ] {
@@ -810,7 +807,7 @@ mod slow_path {
         assert_eq!(answer.queries.len(), 1);
         assert_eq!(answer.edns.is_some(), edns);
         if edns {
-            // Option 15, two octets, code 22 (RFC 8914 §2).
+            // Option 15, two bytes, code 22 (RFC 8914 §2).
             assert!(bytes.ends_with(&[0, 15, 0, 2, 0, 22]));
         }
     }
@@ -826,7 +823,10 @@ mod slow_path {
             max_queries: 0,
             ..SlowPathConfig::default()
         };
-        for (limits, metric) in [(late, "dns_slow_late"), (full, "dns_slow_full")] {
+        for (limits, metric) in [
+            (late, "dns_slow_path_timeouts"),
+            (full, "dns_slow_path_rejected"),
+        ] {
             let engine = start_engine(
                 &Config {
                     slow: limits,
@@ -985,7 +985,7 @@ mod zones {
             (
                 "long.zone",
                 &format!("@ IN TXT {}\n", "x".repeat(5_000)),
-                "line 1 has 5009 octets",
+                "line 1 has 5009 bytes",
             ),
             (
                 "include.zone",

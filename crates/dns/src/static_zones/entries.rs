@@ -83,7 +83,7 @@ pub(super) fn for_each(
 fn decode_line(bytes: &[u8], line: usize) -> Result<&str, ZoneFileError> {
     let length = bytes.len();
     if length > MAX_LINE_BYTES {
-        let reason = format!("line {line} has {length} octets, at most {MAX_LINE_BYTES} are read");
+        let reason = format!("line {line} has {length} bytes, at most {MAX_LINE_BYTES} are read");
         return Err(ZoneFileError::at(line, reason));
     }
     str::from_utf8(bytes).map_err(|_| ZoneFileError::at(line, "the line is not UTF-8"))

@@ -175,7 +175,7 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
     };
     let size = std::fs::metadata(path).map_err(read_error(path))?.len();
     if size > MAX_FILE_BYTES {
-        let reason = format!("{size} octets long, at most {MAX_FILE_BYTES} are read");
+        let reason = format!("{size} bytes long, at most {MAX_FILE_BYTES} are read");
         return Err(invalid(ZoneFileError::whole_file(reason)));
     }
     let origin = origin_of(path)

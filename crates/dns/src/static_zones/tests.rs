@@ -137,7 +137,7 @@ fn nothing_is_silently_dropped() {
 
 #[test]
 fn unreadable_lines_are_named() {
-    assert_rejected(&[(&";".repeat(4_096), 4, "4096 octets, at most 4095")]);
+    assert_rejected(&[(&";".repeat(4_096), 4, "4096 bytes, at most 4095")]);
     let error = read(&[HEAD.as_bytes(), b"; caf\xe9\n"].concat()).err();
     assert_eq!(error, Some(ZoneFileError::at(4, "the line is not UTF-8")));
 }

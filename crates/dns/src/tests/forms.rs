@@ -410,7 +410,7 @@ fn labels_and_names_are_accepted_up_to_their_limits() {
             .send(&new_query(&format!("{label}.service.consul"), "A"))
             .is_nxdomain()
     );
-    // 255 octets: three labels of 63, one of 46, and the rest.
+    // 255 bytes: three labels of 63, one of 46, and the rest.
     let name = format!("{}.{label}.{label}.{label}.service.consul", "b".repeat(46));
     assert_eq!(wire(&name).len(), 255);
     assert!(fixture.send(&new_query(&name, "A")).is_nxdomain());

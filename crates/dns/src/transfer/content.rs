@@ -153,7 +153,7 @@ impl Summary {
             if built.omitted > 0 && before.omitted == 0 {
                 tracing::warn!(
                     "zone transfers leave out {} instances of {name}: a name has at most {} records of \
-                     one type (dns_config.transfer.records_max)",
+                     one type (dns_config.transfer.max_records_per_type)",
                     built.omitted,
                     content.origin.settings.max_records,
                 );

@@ -50,7 +50,7 @@ metrics! {
     struct TransferMetrics {
         transfers: Counter[outcome] = "dns_transfers", "Requests for the zone, by outcome";
         notifies: Counter[outcome] = "dns_notifies", "NOTIFY messages, by outcome";
-        omitted: Gauge = "dns_transfer_left_out", "Instances omitted from transfers by the record limit";
+        omitted: Gauge = "dns_transfer_omitted", "Instances omitted from transfers by the record limit";
     }
 }
 

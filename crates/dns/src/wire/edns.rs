@@ -203,7 +203,7 @@ mod tests {
         #[test]
         fn malformed_subnet_is_rejected() {
             for option in [
-                b"\0\x01\x18\0\x0a\x01".as_slice(),  // too few octets
+                b"\0\x01\x18\0\x0a\x01".as_slice(),  // too few bytes
                 b"\0\x01\x18\0\x0a\x01\x02\x03",     // too many
                 b"\0\x01\x17\0\x0a\x01\x03",         // a bit beyond the prefix
                 b"\0\x01\x21\0\x0a\x01\x02\x03\x04", // longer than an address

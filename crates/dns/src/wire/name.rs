@@ -16,19 +16,19 @@ const MAX_LABELS: usize = 127;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DomainError {
     /// A label is empty or too long.
-    #[error("{name:?} has a label of {bytes} octets, 1 to 63 are allowed")]
+    #[error("{name:?} has a label of {bytes} bytes, 1 to 63 are allowed")]
     Label {
         /// The rejected name.
         name: String,
-        /// Length of the label, in octets.
+        /// Length of the label, in bytes.
         bytes: usize,
     },
     /// The whole name is too long.
-    #[error("{name:?} takes {bytes} octets, at most {max} are allowed")]
+    #[error("{name:?} takes {bytes} bytes, at most {max} are allowed")]
     Length {
         /// The rejected name.
         name: String,
-        /// Length in wire format, in octets.
+        /// Length in wire format, in bytes.
         bytes: usize,
         /// Maximum length, in bytes.
         max: usize,

@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(
             messages,
             [
-                "key has 15 octets, it must have 16, 24 or 32",
+                "key has 15 bytes, it must have 16, 24 or 32",
                 "requested key is not in the keyring",
                 "removing the primary key is not allowed"
             ]

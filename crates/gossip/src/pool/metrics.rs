@@ -48,12 +48,12 @@ metrics! {
     struct Families {
         packets_in: Counter[pool] = "gossip_packets_received", "Packets received";
         packets_out: Counter[pool] = "gossip_packets_sent", "Packets sent";
-        bytes_in: Counter[pool] = "gossip_octets_received", "Octets of packets received";
-        bytes_out: Counter[pool] = "gossip_octets_sent", "Octets of packets sent";
+        bytes_in: Counter[pool] = "gossip_received_bytes", "Bytes of packets received";
+        bytes_out: Counter[pool] = "gossip_sent_bytes", "Bytes of packets sent";
         messages: Counter[pool, type] = "gossip_messages", "Messages received, by type";
         dropped: Counter[pool, reason] = "gossip_dropped", "Packets and messages dropped";
         streams: Counter[pool, end] = "gossip_streams", "Inbound streams, by outcome";
-        refused: Counter[pool] = "gossip_refused", "Members rejected by admission";
+        refused: Counter[pool] = "gossip_rejected", "Members rejected by admission";
         probes_failed: Counter[pool] = "gossip_probes_failed", "Probes that were not answered";
         suspicions: Counter[pool] = "gossip_suspicions", "Members that became suspect";
         coordinate_resets: Counter[pool] = "gossip_coordinate_resets",
@@ -198,7 +198,7 @@ mod tests {
             "herald_gossip_messages_total{pool=\"lan\",type=\"nack\"} 1",
             "herald_gossip_messages_total{pool=\"lan\",type=\"indirect_ping\"} 0",
             "herald_gossip_packets_received_total{pool=\"lan\"} 1",
-            "herald_gossip_octets_received_total{pool=\"wan\"} 10",
+            "herald_gossip_received_bytes_total{pool=\"wan\"} 10",
             "herald_gossip_dropped_total{pool=\"wan\",reason=\"key\"} 1",
             "herald_gossip_streams_total{pool=\"lan\",end=\"timed_out\"} 1",
             "herald_gossip_health_score{pool=\"lan\"} 3",

@@ -35,7 +35,7 @@ const FLAG_ACKNOWLEDGEMENT: u32 = 1;
 pub(super) enum MessageError {
     #[error("message is empty")]
     Empty,
-    #[error("message has {bytes} octets, at most {MAX_BYTES} are accepted")]
+    #[error("message has {bytes} bytes, at most {MAX_BYTES} are accepted")]
     TooLarge { bytes: usize },
     #[error("message type {0} is not known")]
     Type(u8),
@@ -115,7 +115,7 @@ pub(super) struct Relay<'a> {
     pub(super) address: SocketAddr,
     /// The destination's name. Old peers leave it empty.
     pub(super) node: &'a str,
-    /// The message, with its type octet.
+    /// The message, with its type byte.
     pub(super) inner: &'a [u8],
 }
 
@@ -139,7 +139,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Appends the message without memberlist's type octet.
+    /// Appends the message without memberlist's type byte.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Leave(leave) => write_leave(leave, body_writer(LEAVE, out)),

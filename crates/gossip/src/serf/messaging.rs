@@ -102,7 +102,7 @@ impl SerfLayer {
             coalesce,
         };
         let packet = Message::Event(event).to_packet();
-        // The limit counts the message without memberlist's type octet.
+        // The limit counts the message without memberlist's type byte.
         if packet.len() - 1 > limit {
             return Err(SerfError::EventTooLarge("after"));
         }
@@ -255,7 +255,7 @@ impl SerfLayer {
         let bytes = self.encode_response(query, payload.is_none(), payload.unwrap_or_default());
         if bytes.len() > self.config.max_query_bytes {
             let (bytes, limit) = (bytes.len(), self.config.max_query_bytes);
-            tracing::warn!("answer to a query has {bytes} octets, at most {limit} are sent");
+            tracing::warn!("answer to a query has {bytes} bytes, at most {limit} are sent");
             return;
         }
         let Some(to) = origin.address else {

@@ -104,7 +104,7 @@ pub enum SerfError {
     #[error(transparent)]
     Exchange(#[from] SwimError),
     /// The encoded tags are too large.
-    #[error("encoded tags have {bytes} octets, at most 512 are allowed")]
+    #[error("encoded tags have {bytes} bytes, at most 512 are allowed")]
     TagsTooLarge {
         /// Their encoded size in bytes.
         bytes: usize,

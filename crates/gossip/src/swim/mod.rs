@@ -129,7 +129,7 @@ pub enum Input<'a> {
     Tick,
     /// Replace this node's meta. Has no effect once the node is leaving.
     Update {
-        /// The new meta, at most [`MAX_META_BYTES`] octets.
+        /// The new meta, at most [`MAX_META_BYTES`] bytes.
         meta: Arc<[u8]>,
     },
     /// Another node now uses the ID of `node`, so check whether `node` is still alive.
@@ -153,7 +153,7 @@ pub enum SwimError {
     #[error("{0}")]
     IncompatibleVersions(String),
     /// The meta is larger than peers accept.
-    #[error("meta has {bytes} octets, at most {MAX_META_BYTES} are allowed")]
+    #[error("meta has {bytes} bytes, at most {MAX_META_BYTES} are allowed")]
     MetaTooLarge {
         /// Its size in bytes.
         bytes: usize,

@@ -11,7 +11,7 @@ pub(crate) const PART_HEADER_BYTES: usize = 2;
 /// The space left in a packet for piggybacked messages.
 #[derive(Debug)]
 pub struct PacketBudget<'b> {
-    /// Octets left.
+    /// Bytes left.
     remaining_bytes: usize,
     /// Number of messages that may still be added.
     parts_left: usize,

@@ -34,7 +34,7 @@ pub(crate) enum StreamError {
     #[error(transparent)]
     Dropped(#[from] DropReason),
     /// The pool's streams have exceeded their memory budget. The peer is told so.
-    #[error("streams hold more than {MAX_BUFFERED_BYTES} octets")]
+    #[error("streams hold more than {MAX_BUFFERED_BYTES} bytes")]
     MemoryLimit,
 }
 

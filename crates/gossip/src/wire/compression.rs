@@ -89,7 +89,7 @@ impl Compressor {
 pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
     let compressed = encode::Encoder::new(BitOrder::Lsb, LITERAL_BITS)
         .encode(content)
-        .expect("each octet is a literal");
+        .expect("each byte is a literal");
     out.push(kind::COMPRESSED);
     let mut writer = Writer::old(out);
     writer.map(2);

@@ -33,7 +33,7 @@ enum Cipher {
 
 impl Cipher {
     fn new(key: &Key) -> Self {
-        const LENGTH: &str = "a key has 16, 24 or 32 octets";
+        const LENGTH: &str = "a key has 16, 24 or 32 bytes";
         let bytes = key.as_bytes();
         match bytes.len() {
             16 => Self::Aes128(Box::new(KeyInit::new_from_slice(bytes).expect(LENGTH))),

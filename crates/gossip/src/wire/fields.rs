@@ -21,7 +21,7 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
 pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
     let name = reader.string()?;
     if name.len() > MAX_NAME_BYTES {
-        return Err(MessageError("node name is longer than 255 octets"));
+        return Err(MessageError("node name is longer than 255 bytes"));
     }
     Ok(name)
 }
@@ -39,14 +39,14 @@ pub(super) fn require_name(name: &str) -> Result<&str, MessageError> {
 pub(crate) fn decode_address(bytes: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
     let ip = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     let ip = ip.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-    let ip = ip.map_err(|_| MessageError("address must have 4 or 16 octets"))?;
+    let ip = ip.map_err(|_| MessageError("address must have 4 or 16 bytes"))?;
     Ok(SocketAddr::new(ip.to_canonical(), port))
 }
 
 /// Rejects meta that is too large.
 pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
     if bytes.len() > MAX_META_BYTES {
-        return Err(MessageError("meta is longer than 512 octets"));
+        return Err(MessageError("meta is longer than 512 bytes"));
     }
     Ok(bytes)
 }
@@ -54,7 +54,7 @@ pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
 /// Reads the versions as six bytes or an array of six numbers, since releases of Go's encoder
 /// differ. Returns `None` if the field is empty.
 pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
-    const LENGTH: MessageError = MessageError("versions must have 6 octets");
+    const LENGTH: MessageError = MessageError("versions must have 6 bytes");
     let first = reader.remaining().first().copied().unwrap_or_default();
     // These are the msgpack array markers.
     if !matches!(first, 0x90..=0x9f | 0xdc | 0xdd) {

@@ -13,7 +13,7 @@ use crate::keyring::Keyring;
 /// The framing settings for a pool's packets and streams.
 #[derive(Clone, Debug)]
 pub struct WireSettings {
-    /// Label of the pool; empty for none. At most 255 octets.
+    /// Label of the pool; empty for none. At most 255 bytes.
     pub label: Arc<[u8]>,
     /// Whether to compress outgoing data where that makes it shorter. Default true.
     pub compress: bool,
@@ -153,7 +153,7 @@ struct Decompression {
 pub(super) fn append_label(label: &[u8], out: &mut Vec<u8>) {
     if !label.is_empty() {
         out.push(kind::LABEL);
-        out.push(u8::try_from(label.len()).expect("a label has at most 255 octets"));
+        out.push(u8::try_from(label.len()).expect("a label has at most 255 bytes"));
         out.extend_from_slice(label);
     }
 }

@@ -79,7 +79,7 @@ async fn read_response(response: ResponseFuture) -> Result<u64, String> {
     while let Some(data) = body.data().await {
         let data = data.map_err(to_message)?;
         if bytes.len() + data.len() > MAX_RESPONSE_BYTES {
-            return Err(format!("the answer has over {MAX_RESPONSE_BYTES} octets"));
+            return Err(format!("the answer has over {MAX_RESPONSE_BYTES} bytes"));
         }
         bytes.extend_from_slice(&data);
         // This fails only when releasing more than was received.
@@ -112,7 +112,7 @@ fn encode_request(service: &str) -> Result<Bytes, String> {
     let length = u32::try_from(bytes)
         .ok()
         .filter(|_| bytes <= MAX_NAME_BYTES)
-        .ok_or_else(|| format!("service name of {bytes} octets, at most {MAX_NAME_BYTES}"))?;
+        .ok_or_else(|| format!("service name of {bytes} bytes, at most {MAX_NAME_BYTES}"))?;
     let mut message = Vec::new();
     if length > 0 {
         // Field 1, length-delimited, followed by the length as a varint.

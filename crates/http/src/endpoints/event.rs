@@ -72,7 +72,7 @@ impl<'a> EventResponse<'a> {
 /// - `service`: Regular expression; only nodes with a matching service accept the event.
 /// - `tag`: Regular expression that a tag of that service must match.
 ///
-/// Body: octets.
+/// Body: bytes.
 /// Answer: object.
 ///
 /// # Errors

@@ -379,7 +379,7 @@ mod tests {
         assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg=="), Ok(vec![b'b'; 16]));
         assert_eq!(
             check("AAAA"),
-            Err("Bad request: key has 3 octets, it must have 16, 24 or 32".to_owned())
+            Err("Bad request: key has 3 bytes, it must have 16, 24 or 32".to_owned())
         );
         assert_eq!(
             check("zz!"),

@@ -118,7 +118,7 @@ fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// - `release`: Writes only if this session holds the lock, and releases it.
 /// - `X-Herald-Lock-Delay`: The remaining lock-delay that made `acquire` fail, such as `12.3s`.
 ///
-/// Body: `octets`.
+/// Body: `bytes`.
 /// Answer: `boolean`.
 ///
 /// # Errors

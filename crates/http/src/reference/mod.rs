@@ -185,7 +185,7 @@ fn describe(operation: &Operation, named: &Named) -> Json {
     }
     if let Some(kind) = &operation.body {
         let content = schemas::content(kind, named);
-        described["requestBody"] = json!({"content": content, "required": kind != "octets"});
+        described["requestBody"] = json!({"content": content, "required": kind != "bytes"});
     }
     described
 }

@@ -59,7 +59,7 @@ pub(super) fn named() -> Named {
 pub(super) fn content(kind: &str, named: &Named) -> Json {
     match kind {
         "text" => json!({"text/plain": {"schema": {"type": "string"}}}),
-        "octets" => json!({"application/octet-stream": {}}),
+        "bytes" => json!({"application/octet-stream": {}}),
         _ => json!({"application/json": {"schema": schema(kind, named)}}),
     }
 }

@@ -99,7 +99,7 @@ metrics! {
             "Requests and connections rejected or closed, by the limit they hit";
         accepted: Counter = "http_connections_accepted", "Connections accepted";
         pub(crate) open_connections: Gauge = "http_connections", "Connections open";
-        pub(crate) blocking_queries: Gauge = "http_blocked_reads", "Blocking queries waiting for a change";
+        pub(crate) blocking_queries: Gauge = "http_blocking_queries", "Blocking queries waiting for a change";
     }
 }
 

@@ -211,7 +211,7 @@ mod tests {
         };
         let files = console.load("dc1");
         let bytes: usize = files.iter().map(|file| file.gzipped.len()).sum();
-        assert!(bytes <= 40_000, "{bytes} octets");
+        assert!(bytes <= 40_000, "{bytes} bytes");
         let count = |folder| {
             let path = format!("{}/src/ui/{folder}", env!("CARGO_MANIFEST_DIR"));
             let entries = std::fs::read_dir(path).unwrap();

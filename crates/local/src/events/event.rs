@@ -280,7 +280,7 @@ mod tests {
     fn malformed_payload_is_rejected() {
         let whole = captured();
         for end in 0..whole.len() {
-            assert!(Event::decode(1, &whole[..end]).is_err(), "{end} octets");
+            assert!(Event::decode(1, &whole[..end]).is_err(), "{end} bytes");
         }
         for id in [
             "",

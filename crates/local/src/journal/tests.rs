@@ -201,7 +201,7 @@ fn compaction_keeps_files_small() {
     }
     let path = data_dir.0.join("local/checks");
     let bytes = fs::metadata(path).unwrap().len();
-    assert!(bytes < 2 << 20, "{bytes} octets");
+    assert!(bytes < 2 << 20, "{bytes} bytes");
     drop(files);
     let (_files, content) = data_dir.open();
     let Record::State(_, last) = state(1_999) else {

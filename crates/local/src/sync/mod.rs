@@ -63,7 +63,7 @@ metrics! {
     pub(super) struct SyncMetrics {
         commands: Counter = "local_sync_commands", "Commands sent to the catalog";
         failures: Counter = "local_sync_failures", "Sync rounds that failed and were retried";
-        rejections: Counter = "local_sync_refusals", "Operations that the catalog rejected";
+        rejections: Counter = "local_sync_rejections", "Operations that the catalog rejected";
     }
 }
 

@@ -10,7 +10,7 @@
 //!   kind 1  command: its stored form, as it is
 //!   kind 2  servers: count u16 of sets of voters, each {count u16, ids u128};
 //!           count u16 of servers, each {id u128, name {length u16, UTF-8}, address}
-//! address  {4, octets, port u16} or {6, octets, flow u32, scope u32, port u16}
+//! address  {4, bytes, port u16} or {6, bytes, flow u32, scope u32, port u16}
 //! ```
 //!
 //! Metadata is keyed by name and stored as `{body, crc32c u32}`. The body is encoded here as well.
@@ -44,10 +44,10 @@ pub(super) enum RecordError {
         computed: u32,
     },
     /// The value is truncated.
-    #[error("it ends after {0} octets")]
+    #[error("it ends after {0} bytes")]
     Truncated(usize),
     /// The value has trailing bytes.
-    #[error("{0} octets follow its end")]
+    #[error("{0} bytes follow its end")]
     TrailingBytes(usize),
     /// A newer build wrote the value.
     #[error("format is {0}, this build knows {FORMAT}")]
@@ -154,8 +154,8 @@ pub(super) trait Field: Sized {
 macro_rules! big_endian {
     ($($type:ty),*) => {$(
         impl Field for $type {
-            fn put(&self, octets: &mut Vec<u8>) {
-                octets.extend(self.to_be_bytes());
+            fn put(&self, bytes: &mut Vec<u8>) {
+                bytes.extend(self.to_be_bytes());
             }
 
             fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError> {
@@ -171,8 +171,8 @@ big_endian!(u8, u16, u32, u64, u128);
 macro_rules! in_order {
     ($type:ty: $($field:tt),*) => {
         impl Field for $type {
-            fn put(&self, octets: &mut Vec<u8>) {
-                $(Field::put(&self.$field, octets);)*
+            fn put(&self, bytes: &mut Vec<u8>) {
+                $(Field::put(&self.$field, bytes);)*
             }
 
             fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError> {

@@ -187,7 +187,7 @@ pub(super) fn append_frame(
 }
 
 fn too_long(bytes: usize, limit: usize) -> io::Error {
-    let text = format!("a message of {bytes} octets, at most {limit} are allowed");
+    let text = format!("a message of {bytes} bytes, at most {limit} are allowed");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 

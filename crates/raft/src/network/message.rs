@@ -20,7 +20,7 @@ use super::{bounded, frame, split};
 use crate::peer::ServerInfo;
 use crate::types::{
     AppendRequest, AppendResponse, Proposal, ServerId, SnapshotMeta, SnapshotResponse,
-    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, octet_string,
+    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, byte_string,
 };
 use crate::{FreshnessError, ProposeError};
 
@@ -216,7 +216,7 @@ pub(super) enum Response {
 
 /// Bytes that serialise as one byte string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ByteString(#[serde(with = "octet_string")] pub(super) Bytes);
+pub(super) struct ByteString(#[serde(with = "byte_string")] pub(super) Bytes);
 
 /// Fixes the order of the variants of [`Consistency`] on the wire.
 #[derive(Serialize, Deserialize)]
@@ -283,7 +283,7 @@ pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(frame) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(invalid_data(&format!(
-            "{} octets follow a message",
+            "{} bytes follow a message",
             rest.len()
         ))),
         Err(error) => Err(invalid_data(&format!("invalid message: {error}"))),

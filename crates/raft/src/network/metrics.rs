@@ -32,18 +32,18 @@ metrics! {
     pub(super) struct NetworkMetrics {
         pub(super) dials_failed: Counter = "raft_dials_failed",
             "Failed attempts to connect to servers";
-        pub(super) violations: Counter = "raft_violations",
+        pub(super) violations: Counter = "raft_protocol_violations",
             "Connections with servers closed because of an invalid message";
-        rejected: Counter[reason] = "raft_hellos_refused",
+        rejected: Counter[reason] = "raft_handshakes_rejected",
             "Connections from servers closed before any request was served, by reason";
         open: Gauge[purpose] = "raft_connections",
             "Open connections with servers, both directions, by purpose";
         sent: Counter[kind] = "raft_requests_sent", "Requests to servers, by kind";
-        bytes_sent: Counter[kind] = "raft_requests_sent_octets",
-            "Octets of requests to servers, by kind";
+        bytes_sent: Counter[kind] = "raft_requests_sent_bytes",
+            "Bytes of requests to servers, by kind";
         received: Counter[kind] = "raft_requests_received", "Requests from servers, by kind";
-        bytes_received: Counter[kind] = "raft_requests_received_octets",
-            "Octets of requests from servers, by kind";
+        bytes_received: Counter[kind] = "raft_requests_received_bytes",
+            "Bytes of requests from servers, by kind";
     }
 }
 

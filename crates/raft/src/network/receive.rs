@@ -105,7 +105,7 @@ impl SnapshotReceiver {
         let actual = (partial.bytes, partial.checksum);
         if actual != expected {
             let text = format!(
-                "{} octets with checksum {:08x} came of {} with {:08x}",
+                "{} bytes with checksum {:08x} came of {} with {:08x}",
                 actual.0, actual.1, expected.0, expected.1
             );
             return Err(text.into());

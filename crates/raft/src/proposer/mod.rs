@@ -196,10 +196,10 @@ impl ProposerMetrics {
         let register = |name, help| metrics.register(name, help, Counter::default());
         Self {
             rejected: register(
-                "raft_commands_refused",
+                "raft_commands_rejected",
                 "Commands rejected because too many were queued",
             ),
-            timeouts: register("raft_commands_late", "Commands not applied in time"),
+            timeouts: register("raft_command_timeouts", "Commands not applied in time"),
         }
     }
 }

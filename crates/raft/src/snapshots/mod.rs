@@ -152,7 +152,7 @@ impl io::Write for PartialSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (length, limit) = (self.written + bytes.len() as u64, self.max_bytes);
         if length > limit {
-            let text = format!("a snapshot of more than {limit} octets");
+            let text = format!("a snapshot of more than {limit} bytes");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
         self.ensure_not_preempted()?;

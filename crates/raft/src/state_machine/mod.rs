@@ -72,7 +72,7 @@ impl ApplyProgress {
         let gauge_value = Arc::clone(&snapshot_bytes);
         #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
         metrics.register_gauge_fn(
-            "raft_snapshot_octets",
+            "raft_snapshot_bytes",
             "Size of the latest snapshot taken by this server",
             move || gauge_value.load(Ordering::Relaxed) as f64,
         );

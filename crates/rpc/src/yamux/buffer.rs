@@ -50,13 +50,13 @@ impl ByteQueue {
         self.queue.is_empty()
     }
 
-    /// Appends octets.
+    /// Appends bytes.
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.queue.extend(bytes);
         self.counter.0.fetch_add(bytes.len(), Ordering::Relaxed);
     }
 
-    /// Moves at most `limit` octets to `sink`, in at most two parts.
+    /// Moves at most `limit` bytes to `sink`, in at most two parts.
     pub(super) fn take(&mut self, limit: usize, mut sink: impl FnMut(&[u8])) -> usize {
         let taken = limit.min(self.queue.len());
         let mut left = taken;

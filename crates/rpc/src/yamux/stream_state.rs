@@ -66,18 +66,18 @@ pub(super) enum ReleaseAction {
 /// Byte counts across all streams of a mux.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BufferTotals {
-    /// Unread octets.
+    /// Unread bytes.
     pub(super) received: ByteCounter,
-    /// Octets to send.
+    /// Bytes to send.
     pub(super) unsent: ByteCounter,
 }
 
 /// The state of one stream.
 #[derive(Debug)]
 pub(super) struct StreamState {
-    /// Unread octets.
+    /// Unread bytes.
     received: ByteQueue,
-    /// Octets to send.
+    /// Bytes to send.
     unsent: ByteQueue,
     /// Bytes that the peer may still send.
     recv_window: u32,
@@ -179,7 +179,7 @@ impl StreamState {
             return Ok(false);
         }
         let left = self.recv_window.checked_sub(length);
-        self.recv_window = left.ok_or(Violation("octets beyond the window"))?;
+        self.recv_window = left.ok_or(Violation("bytes beyond the window"))?;
         if !self.has_handle && self.recv_window == 0 {
             // With no reader, the window would never reopen and the peer would block forever.
             self.abort(Reset::Pending, wakes);

@@ -70,7 +70,7 @@ pub(super) fn of_instance(service: &Service) -> u64 {
         + tagged.sum::<u64>()
 }
 
-/// Octets of a check.
+/// Bytes of a check.
 pub(super) fn of_check(check: &Check) -> u64 {
     CHECK
         + len(check.id.as_str())

@@ -142,14 +142,14 @@ impl Stored for [f64; Coordinate::DIMENSIONS] {
     }
 }
 
-record!(Coordinate, "octets after the last field of a coordinate" {
+record!(Coordinate, "bytes after the last field of a coordinate" {
     vector: required,
     error: required,
     adjustment: required,
     height: required,
 });
 
-record!(NodeCoordinate, "octets after the last field of a location" {
+record!(NodeCoordinate, "bytes after the last field of a location" {
     node: required,
     coordinate: required,
 });

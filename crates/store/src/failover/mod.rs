@@ -133,7 +133,7 @@ impl Stored for Failover {
     }
 }
 
-record!(Operation, "octets after the last field of a failover" {
+record!(Operation, "bytes after the last field of a failover" {
     node: required,
     id: required,
     service: required,

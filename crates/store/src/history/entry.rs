@@ -193,7 +193,7 @@ numbered!(
     0 = Status, 1 = Registration, 2 = Deregistration, 3 = Membership, 4 = Leadership
 );
 
-record!(Entry, "octets after the last field of a change" {
+record!(Entry, "bytes after the last field of a change" {
     id: required,
     index: required,
     time: required,

@@ -118,7 +118,7 @@ impl AnyTable for History {
     }
 
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
-        entry.record("octets after the last field of the history", |fields| {
+        entry.record("bytes after the last field of the history", |fields| {
             self.entries.push_back(Arc::new(fields.required()?));
             self.leader = fields.field()?;
             Ok(())

@@ -66,7 +66,7 @@ impl Value for Entry {
 }
 
 impl KvStore {
-    /// Estimates the memory of keys, locks and lock-delays, in octets.
+    /// Estimates the memory of keys, locks and lock-delays, in bytes.
     pub fn bytes(&self) -> u64 {
         self.entries.bytes() + self.locks.bytes() + self.delays.bytes()
     }
@@ -235,7 +235,7 @@ fn check_condition(operation: &Operation, found: Option<&Row<Entry>>) -> Result<
     })
 }
 
-record!(Entry, "octets after the last field of a key" {
+record!(Entry, "bytes after the last field of a key" {
     create_index: required,
     value: field,
     flags: field,

@@ -107,7 +107,7 @@ numbered!(
     8 = GetOrEmpty, 9 = GetTree, 10 = CheckIndex, 11 = CheckSession, 12 = CheckNotExists
 );
 
-record!(Operation, "octets after the last field of an operation on a key" {
+record!(Operation, "bytes after the last field of an operation on a key" {
     verb: required,
     key: required,
     value: field,

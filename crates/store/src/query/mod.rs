@@ -262,7 +262,7 @@ impl Value for Arc<str> {
     }
 }
 
-record!(Query, "octets after the last field of a prepared query" {
+record!(Query, "bytes after the last field of a prepared query" {
     id: required,
     definition: required,
     name: field,

@@ -112,7 +112,7 @@ impl FromStr for SessionId {
 }
 
 impl Session {
-    /// Estimates the memory that the session takes, in octets.
+    /// Estimates the memory that the session takes, in bytes.
     pub fn bytes(&self) -> u64 {
         let names = self.dependencies().map(|name| row_bytes(name.len()));
         row_bytes(self.heap_bytes()) + names.sum::<u64>()
@@ -174,7 +174,7 @@ impl Sessions {
         self.by_id.count()
     }
 
-    /// Estimates the memory of all sessions, in octets.
+    /// Estimates the memory of all sessions, in bytes.
     pub fn bytes(&self) -> u64 {
         self.by_id.bytes() + self.dependents.bytes()
     }
@@ -254,7 +254,7 @@ stored_as!(SessionId, u128, |id| id.0.as_u128(), |bits| Self(
 ));
 numbered!(Behavior, "behavior of a session": 0 = Release, 1 = Delete);
 
-record!(Session, "octets after the last field of a session" {
+record!(Session, "bytes after the last field of a session" {
     id: required,
     node: required,
     name: field,

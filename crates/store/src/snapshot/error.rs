@@ -15,7 +15,7 @@ pub enum SnapshotError {
     #[error("this is not a snapshot of the catalog")]
     NotASnapshot,
     /// The input ends early.
-    #[error("the snapshot is cut off after {bytes} octets")]
+    #[error("the snapshot is cut off after {bytes} bytes")]
     Truncated {
         /// The number of bytes that were read.
         bytes: u64,
@@ -29,7 +29,7 @@ pub enum SnapshotError {
         number: u64,
     },
     /// The bytes differ from those that were written.
-    #[error("the snapshot is damaged in the chunk at octet {at}: {cause}")]
+    #[error("the snapshot is damaged in the chunk at byte {at}: {cause}")]
     Damaged {
         /// The offset of the chunk.
         at: u64,

@@ -148,7 +148,7 @@ impl Encoder {
 }
 
 fn to_u64(count: usize) -> u64 {
-    u64::try_from(count).expect("no memory holds more than 2^64 octets")
+    u64::try_from(count).expect("no memory holds more than 2^64 bytes")
 }
 
 fn encode_varint(mut number: u64) -> ([u8; MAX_VARINT_BYTES], usize) {

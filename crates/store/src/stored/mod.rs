@@ -35,7 +35,7 @@ const CHECKSUM_BYTES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoredError {
     /// The bytes differ from those that were written.
-    #[error("checksum is {found:08x}, {expected:08x} was written: the octets are damaged")]
+    #[error("checksum is {found:08x}, {expected:08x} was written: the bytes are damaged")]
     Checksum {
         /// The stored checksum.
         expected: u32,
@@ -51,7 +51,7 @@ pub enum StoredError {
         number: u64,
     },
     /// The data is not valid in any release.
-    #[error("malformed at octet {at}: {what}")]
+    #[error("malformed at byte {at}: {what}")]
     Malformed {
         /// What is wrong.
         what: &'static str,
@@ -162,7 +162,7 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
     let framed = usize::try_from(length).ok();
     let framed = framed.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
     if framed != Some(bytes.len()) {
-        let what = "the length is not that of the octets";
+        let what = "the length is not that of the bytes";
         return Err(StoredError::Malformed { what, at: 4 });
     }
     let body = header.bytes(bytes.len() - HEADER_BYTES - CHECKSUM_BYTES)?;
@@ -204,7 +204,7 @@ impl Stored for Operation {
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let kind = u16::take(from)?;
         ensure_known("kind of an operation", kind, LATEST_KIND)?;
-        from.record("octets after the last field of an operation", |fields| {
+        from.record("bytes after the last field of an operation", |fields| {
             Self::decode_fields(kind, fields)
         })
     }

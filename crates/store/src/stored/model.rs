@@ -99,7 +99,7 @@ stored_as!(Weights, (u16, u16), |it| (it.passing, it.warning), |(
     Self { passing, warning }
 });
 
-record!(Node, "octets after the last field of a node" {
+record!(Node, "bytes after the last field of a node" {
     name: required,
     address: field,
     id: field,
@@ -107,12 +107,12 @@ record!(Node, "octets after the last field of a node" {
     meta: field,
 });
 
-record!(TaggedAddress, "octets after the last field of an address" {
+record!(TaggedAddress, "bytes after the last field of an address" {
     address: field,
     port: field,
 });
 
-record!(Service, "octets after the last field of a service" {
+record!(Service, "bytes after the last field of a service" {
     id: required,
     name: required,
     address: field,
@@ -125,7 +125,7 @@ record!(Service, "octets after the last field of a service" {
     passthrough: field,
 });
 
-record!(CheckDefinition, "octets after the last field of a definition of a check" {
+record!(CheckDefinition, "bytes after the last field of a definition of a check" {
     interval: field,
     timeout: field,
     deregister_critical_service_after: field,
@@ -136,7 +136,7 @@ record!(CheckDefinition, "octets after the last field of a definition of a check
     tcp: field,
 });
 
-record!(Check, "octets after the last field of a check" {
+record!(Check, "bytes after the last field of a check" {
     id: required,
     status: required,
     service_id: field,

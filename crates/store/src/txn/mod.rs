@@ -203,14 +203,14 @@ fn describe(entry: &Deregistration) -> String {
     }
 }
 
-record!(Registration, "octets after the last field of a registration" {
+record!(Registration, "bytes after the last field of a registration" {
     node: required,
     skip_node_update: field,
     service: field,
     checks: field,
 });
 
-record!(CatalogStep, "octets after the last field of a step" {
+record!(CatalogStep, "bytes after the last field of a step" {
     verb: required,
     entry: required,
     index: field,

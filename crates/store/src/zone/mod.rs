@@ -177,7 +177,7 @@ impl Stored for Version {
     }
 }
 
-record!(Settings, "octets after the last setting of a zone" {
+record!(Settings, "bytes after the last setting of a zone" {
     refresh: required,
     retry: required,
     expire: required,

@@ -300,7 +300,7 @@ mod grammar {
 
         let padded = |bytes: usize| format!("{condition:bytes$}");
         assert!(filter_matches(&[], &padded(MAX_FILTER_BYTES)));
-        let expected = "filter has 8193 octets, at most 8192 are allowed";
+        let expected = "filter has 8193 bytes, at most 8192 are allowed";
         assert_eq!(error(&padded(MAX_FILTER_BYTES + 1)), expected);
 
         let matching = |count| vec!["Node.Node matches n"; count].join(" and ");

@@ -13,7 +13,7 @@ const MAX_KEY_BYTES: usize = 4_096;
 pub(crate) enum KeyError {
     #[error("Must provide key")]
     Missing,
-    #[error("Invalid key: it has {0} octets, at most {MAX_KEY_BYTES} are allowed")]
+    #[error("Invalid key: it has {0} bytes, at most {MAX_KEY_BYTES} are allowed")]
     Length(usize),
     #[error("Invalid key {0}: it must be UTF-8, without NUL and U+FFFD")]
     Character(String),

@@ -142,7 +142,7 @@ impl<'a> PreparedQuery<'a> {
     pub(super) fn validate_size(&self) -> Result<(), MethodError> {
         match encode(self).len() {
             bytes if bytes > MAX_REMOTE_DEFINITION_BYTES => Err(MethodError::Invalid(format!(
-                "Invalid prepared query: it has {bytes} octets, at most {MAX_REMOTE_DEFINITION_BYTES} are allowed"
+                "Invalid prepared query: it has {bytes} bytes, at most {MAX_REMOTE_DEFINITION_BYTES} are allowed"
             ))),
             _ => Ok(()),
         }
@@ -159,7 +159,7 @@ impl<'a> PreparedQuery<'a> {
         ] {
             if bytes > limit {
                 return Err(format!(
-                    "{what} has {bytes} octets, at most {limit} are allowed"
+                    "{what} has {bytes} bytes, at most {limit} are allowed"
                 ));
             }
         }

@@ -162,7 +162,7 @@ impl Write for Apply {
             if own.count() >= limit {
                 return Err(MethodError::TooMany(format!(
                     "failed inserting query: {} has created {limit} prepared queries, which is the limit \
-                     (limits.client_queries_max)",
+                     (limits.max_prepared_queries_per_client)",
                     query.creator
                 )));
             }

@@ -101,7 +101,7 @@ fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), 
     if state.sessions.count() >= limit && state.sessions.ids_for_node(node).len() >= limit {
         return Err(MethodError::TooMany(format!(
             "failed inserting session: node {:?} has {limit} sessions, which is the limit \
-             (limits.node_sessions_max)",
+             (limits.max_sessions_per_node)",
             node.as_str()
         )));
     }

@@ -124,7 +124,7 @@ impl<'a> SessionRecord<'a> {
         };
         if self.name.len() + self.ttl.len() > MAX_TEXT_BYTES {
             return Err(invalid(format!(
-                "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} octets"
+                "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} bytes"
             )));
         }
         // No request can end a lock-delay, so a typo must not block a key for years.

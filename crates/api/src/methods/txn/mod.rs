@@ -21,7 +21,7 @@ use herald_types::{Consistency, Datacenter, RequestContext};
 
 /// Maximum number of operations in one transaction.
 const MAX_OPERATIONS: usize = 128;
-/// Maximum size of a transaction's results in bytes, as estimated by [`octets_of`].
+/// Maximum size of a transaction's results in bytes, as estimated by [`bytes_of`].
 const MAX_RESULTS_BYTES: usize = 48 << 20;
 /// Estimated size of a result, excluding its key and value.
 const RESULT_OVERHEAD_BYTES: usize = 160;
@@ -129,7 +129,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         };
         let (datacenter, bytes) = (server.config.datacenter.clone(), estimate_bytes(&found));
         if bytes > MAX_RESULTS_BYTES {
-            let reason = format!("they have more than {MAX_RESULTS_BYTES} octets");
+            let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
             return Err(results_unavailable(WRITES, &reason));
         }
         let encode = move || encode_reply(&found, failures, meta, &datacenter);

@@ -86,7 +86,7 @@ keys! {
         /// amplification by queries with a forged source address. Default: 65000 for this machine
         /// and its networks, 1232 for others.
         max_udp_size: Option<u16>
-            => key_with("dns_config.udp_response_max", |it| Some(it.integer(512..=65_000)))
+            => key_with("dns_config.max_udp_size", |it| Some(it.integer(512..=65_000)))
                 .reloads(),
         /// The networks of this machine's interfaces.
         local_networks: Vec<Network> => derived().reloads(),

@@ -20,11 +20,11 @@ keys! {
         allow: Vec<Network> => key("dns_config.transfer.allow").reloads(),
         /// Minimum time between two NOTIFY messages from this server to one secondary.
         notify_interval: Duration = Duration::from_secs(1)
-            => duration_within("dns_config.transfer.notify_pause", Duration::ZERO..=Duration::from_secs(60))
+            => duration_within("dns_config.transfer.notify_interval", Duration::ZERO..=Duration::from_secs(60))
                 .reloads(),
         /// Maximum number of records per name and type in a transfer. BIND rejects a zone with more
         /// than 100, unless its `max-records-per-type` allows them.
-        max_records_per_type: u16 = 100 => integer("dns_config.transfer.records_max", 1..=1_000).reloads(),
+        max_records_per_type: u16 = 100 => integer("dns_config.transfer.max_records_per_type", 1..=1_000).reloads(),
         /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. It also signs
         /// each NOTIFY. Default: none, and access is decided by address alone.
         key_name: Option<String>

@@ -95,7 +95,7 @@ pub struct Settings {
     pub(crate) datacenter: Datacenter,
     /// Whether `datacenter` differs from this agent's own.
     pub(crate) is_remote: bool,
-    /// The datacenter's label with its length octet.
+    /// The datacenter's label with its length byte.
     pub(crate) datacenter_label: Box<[u8]>,
     /// This agent's node name, lowercased for catalog lookups.
     pub(crate) node_folded: Box<[u8]>,
@@ -142,7 +142,7 @@ impl Settings {
             usize::MAX,
         )?;
         validate_range(
-            "dns_config.udp_response_max",
+            "dns_config.max_udp_size",
             options.max_udp_size.unwrap_or(MAX_UDP_BYTES).into(),
             MIN_UDP_BYTES.into(),
             MAX_UDP_BYTES.into(),
@@ -341,7 +341,7 @@ fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
 
 /// Encodes a datacenter name as a label with its length byte.
 fn encode_label(text: &str) -> Box<[u8]> {
-    let length = u8::try_from(text.len()).expect("a datacenter has at most 63 octets");
+    let length = u8::try_from(text.len()).expect("a datacenter has at most 63 bytes");
     let mut wire = vec![length];
     wire.extend_from_slice(text.as_bytes());
     wire.into()

@@ -103,7 +103,7 @@ fn out_of_range_numbers_are_rejected_with_their_key() {
     };
     assert_eq!(
         error_for(|options| options.max_udp_size = Some(511)),
-        "dns_config.udp_response_max is 511, 512 to 65000 are allowed"
+        "dns_config.max_udp_size is 511, 512 to 65000 are allowed"
     );
     assert!(error_for(|options| options.udp_answer_limit = 0).starts_with("dns_config.udp_answer"));
     assert!(error_for(|options| options.edns_size = 100).contains("EDNS"));

@@ -6,7 +6,7 @@ use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError};
 use super::*;
 use crate::Secret;
 
-const SECRET: &[u8] = b"sixteen octets or more";
+const SECRET: &[u8] = b"sixteen bytes or more";
 
 fn key(name: &str, secret: &[u8]) -> TSigner {
     TSigner::new(

@@ -120,7 +120,7 @@ impl Datacenters {
                 .fold(0.0, |sum, it| sum + it as f64)
         };
         metrics.register_gauge_fn(
-            "views_foreign",
+            "views_remote",
             "Names in remote datacenters that are watched for DNS",
             count,
         );

@@ -396,7 +396,7 @@ fn meta_update_is_broadcast_with_next_incarnation() {
     let error = fixture.handle(long).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "meta has 513 octets, at most 512 are allowed"
+        "meta has 513 bytes, at most 512 are allowed"
     );
     assert_eq!(fixture.take_broadcasts().len(), 0);
     fixture.handle(Input::Leave).unwrap();

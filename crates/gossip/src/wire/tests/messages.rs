@@ -135,7 +135,7 @@ fn alive_message_limits_are_enforced() {
     let good = encode_alive(&[b'n'; 255], LOCAL, 65_535, &[0; 512], VERSIONS);
     assert!(Message::decode(&good).is_ok());
     let name = encode_alive(&[b'n'; 256], LOCAL, 1, &[], VERSIONS);
-    assert_rejected(&name, "node name is longer than 255 octets");
+    assert_rejected(&name, "node name is longer than 255 bytes");
     assert_rejected(
         &encode_alive(b"", LOCAL, 1, &[], VERSIONS),
         "node name is empty",
@@ -145,14 +145,14 @@ fn alive_message_limits_are_enforced() {
         "text is not UTF-8",
     );
     let meta = encode_alive(b"n", LOCAL, 1, &[0; 513], VERSIONS);
-    assert_rejected(&meta, "meta is longer than 512 octets");
+    assert_rejected(&meta, "meta is longer than 512 bytes");
     assert_rejected(
         &encode_alive(b"n", LOCAL, 65_536, &[], VERSIONS),
         "number out of range",
     );
     for address in [&[][..], &[127, 0, 1], &[0; 5], &[0; 17]] {
         let bytes = encode_alive(b"n", address, 1, &[], VERSIONS);
-        assert_rejected(&bytes, "address must have 4 or 16 octets");
+        assert_rejected(&bytes, "address must have 4 or 16 bytes");
     }
 }
 
@@ -195,13 +195,13 @@ fn versions_of_wrong_length_are_rejected() {
         let mut bytes = Vec::new();
         Writer::old(&mut bytes).bytes(&vec![1; count]);
         let rejected = fields::read_versions(&mut Reader::new(&bytes)).unwrap_err();
-        assert_eq!(rejected.0, "versions must have 6 octets", "{count}");
+        assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
         let mut array = Vec::new();
         let mut writer = Writer::old(&mut array);
         writer.array(count);
         (0..count).for_each(|_| writer.unsigned(1_u8));
         let rejected = fields::read_versions(&mut Reader::new(&array)).unwrap_err();
-        assert_eq!(rejected.0, "versions must have 6 octets", "{count}");
+        assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
     }
 }
 
@@ -214,7 +214,7 @@ fn only_a_ping_may_have_an_empty_name() {
         source: None,
     };
     assert_eq!(Message::decode(&without_name(0)), Ok(Message::Ping(ping)));
-    assert_rejected(&without_name(1), "address must have 4 or 16 octets");
+    assert_rejected(&without_name(1), "address must have 4 or 16 bytes");
     assert_rejected(&without_name(3), "node name is empty");
     assert_rejected(&without_name(5), "node name is empty");
     let without_accuser = message(3, 1, |writer| {
@@ -244,7 +244,7 @@ fn source_needs_address_and_port() {
     assert_eq!(source(LOCAL, 8301), Ok(Some("127.0.0.9:8301".into())));
     assert_eq!(source(LOCAL, 0), Ok(None));
     assert_eq!(source(&[], 8301), Ok(None));
-    assert_eq!(source(&[1], 8301), Err("address must have 4 or 16 octets"));
+    assert_eq!(source(&[1], 8301), Err("address must have 4 or 16 bytes"));
 }
 
 #[test]

@@ -80,16 +80,16 @@ export const put = (path, body) =>
   send(path, { method: "PUT", body: typeof body === "string" ? body : JSON.stringify(body) });
 
 /** Decodes the base64 of a value. */
-export const octetsOf = (value) => Uint8Array.from(atob(value ?? ""), (letter) => letter.charCodeAt(0));
+export const bytesOf = (value) => Uint8Array.from(atob(value ?? ""), (letter) => letter.charCodeAt(0));
 
 /** Encodes a string as a value. */
 export const valueOf = (text) =>
-  btoa(Array.from(new TextEncoder().encode(text), (octet) => String.fromCharCode(octet)).join(""));
+  btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
 /** Decodes a value; `null` if it is not text. */
 export function textOf(value) {
   try {
-    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(octetsOf(value));
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf(value));
     return /[\0-\x08\x0e-\x1f]/.test(text) ? null : text;
   } catch {
     return null;

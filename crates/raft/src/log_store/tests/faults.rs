@@ -188,7 +188,7 @@ async fn corruption_is_detected_or_harmless() {
                 rejected += 1;
             }
             Ok(mut log) => {
-                assert_eq!(read_all(&mut log).await, commands(0..300), "octet {at}");
+                assert_eq!(read_all(&mut log).await, commands(0..300), "byte {at}");
                 close(log).await;
             }
         }
@@ -206,11 +206,7 @@ async fn truncated_file_is_rejected_or_intact() {
         match LogStore::open(Some(&directory.0), &Tasks::new()) {
             Err(error) => assert!(matches!(error, OpenError::Corrupt { .. }), "{error}"),
             Ok(mut log) => {
-                assert_eq!(
-                    read_all(&mut log).await,
-                    commands(0..300),
-                    "{length} octets"
-                );
+                assert_eq!(read_all(&mut log).await, commands(0..300), "{length} bytes");
                 close(log).await;
             }
         }

@@ -296,7 +296,7 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
     }
     close(log).await;
     let bytes = directory.file().metadata().unwrap().len();
-    assert!(bytes <= 2 * largest, "{bytes} octets, {largest} before");
+    assert!(bytes <= 2 * largest, "{bytes} bytes, {largest} before");
 }
 
 #[tokio::test]

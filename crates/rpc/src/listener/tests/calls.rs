@@ -94,14 +94,14 @@ async fn unknown_method_closes_only_its_stream() {
 async fn malformed_or_oversized_request_is_reported_and_closes_its_stream() {
     let listener = TestListener::start(config());
     for (body, reason) in [
-        (&b"\xc1"[..], "octet 0xc1 does not begin a value"),
+        (&b"\xc1"[..], "byte 0xc1 does not begin a value"),
         (
             b"\xdb\xff\xff\xff\xff",
-            "value is longer than 1048576 octets",
+            "value is longer than 1048576 bytes",
         ),
         (
             b"\xdf\xff\xff\xff\xff",
-            "value is longer than 1048576 octets",
+            "value is longer than 1048576 bytes",
         ),
     ] {
         let call = request(3, "Test.Echo", body);

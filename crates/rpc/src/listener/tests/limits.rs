@@ -14,15 +14,15 @@ async fn unsupported_protocols_are_closed_and_counted() {
     let listener = TestListener::start(config());
     for (first, reason) in [
         (protocol::CONSUL_RAFT, RejectReason::ForeignRaft),
-        (0x02, RejectReason::Octet),
+        (0x02, RejectReason::ProtocolByte),
         (protocol::TLS, RejectReason::Tls),
-        (0x06, RejectReason::Octet),
-        (0x07, RejectReason::Octet),
+        (0x06, RejectReason::ProtocolByte),
+        (0x07, RejectReason::ProtocolByte),
         (protocol::SUBSCRIBE, RejectReason::Subscribe),
-        (0x16, RejectReason::Octet),
+        (0x16, RejectReason::ProtocolByte),
         // This listener has no Raft handler.
-        (protocol::RAFT, RejectReason::Octet),
-        (0xff, RejectReason::Octet),
+        (protocol::RAFT, RejectReason::ProtocolByte),
+        (0xff, RejectReason::ProtocolByte),
     ] {
         let before = rejected_count(&listener, reason);
         let mut stream = listener.connect(&[first]).await;

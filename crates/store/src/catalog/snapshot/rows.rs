@@ -46,7 +46,7 @@ impl SnapshotHeader {
         from: &mut Decoder<'_>,
         extension: &mut impl NodeExtension,
     ) -> Result<Self, StoredError> {
-        from.record("octets after the last index of a table", |fields| {
+        from.record("bytes after the last index of a table", |fields| {
             let applied = fields.required()?;
             let mut tables = TableIndexes {
                 nodes: fields.required()?,
@@ -74,7 +74,7 @@ pub(crate) struct EntryCounts {
     pub(crate) generic: u64,
 }
 
-record!(EntryCounts, "octets after the last number of entries" {
+record!(EntryCounts, "bytes after the last number of entries" {
     services: required,
     nodes: required,
     instances: required,
@@ -90,7 +90,7 @@ pub(super) fn encode_service(service: &ServiceEntry, fields: &mut Record<'_>) {
 }
 
 pub(super) fn decode_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
-    from.record("octets after the last index of a service", |fields| {
+    from.record("bytes after the last index of a service", |fields| {
         let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
         entry.checks_index = fields.required()?;
         entry.health_index = fields.required()?;
@@ -145,7 +145,7 @@ impl NodePart {
         from: &mut Decoder<'_>,
         extension: &mut impl NodeExtension,
     ) -> Result<Self, StoredError> {
-        from.record("octets after the last field of an entry", |fields| {
+        from.record("bytes after the last field of an entry", |fields| {
             Ok(match u16::take(fields)? {
                 NODE => Self::Node(decode_node(fields, extension)?),
                 INSTANCE => Self::Instance(InstanceRow {

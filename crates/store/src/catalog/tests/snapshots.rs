@@ -138,10 +138,10 @@ proptest! {
         let mut bytes = snapshot_bytes(&catalog.reader.state());
         for (position, bit) in positions {
             let position = position.index(bytes.len());
-            prop_assert!(read(&mut &bytes[..position]).is_err(), "{} octets", position);
-            prop_assert!(read_single_threaded(&mut &bytes[..position]).is_err(), "{} octets", position);
+            prop_assert!(read(&mut &bytes[..position]).is_err(), "{} bytes", position);
+            prop_assert!(read_single_threaded(&mut &bytes[..position]).is_err(), "{} bytes", position);
             bytes[position] ^= 1 << bit;
-            prop_assert!(read(&mut &bytes[..]).is_err(), "octet {}", position);
+            prop_assert!(read(&mut &bytes[..]).is_err(), "byte {}", position);
             bytes[position] ^= 1 << bit;
         }
         prop_assert!(read(&mut ByteByByte(&bytes)).is_ok());
@@ -202,9 +202,9 @@ fn web() -> TestStore {
 fn every_truncation_and_changed_byte_is_an_error() {
     let mut bytes = snapshot_bytes(&web().reader.state());
     for position in 0..bytes.len() {
-        assert!(read(&mut &bytes[..position]).is_err(), "{position} octets");
+        assert!(read(&mut &bytes[..position]).is_err(), "{position} bytes");
         bytes[position] ^= 1 << (position % 8);
-        assert!(read(&mut &bytes[..]).is_err(), "octet {position}");
+        assert!(read(&mut &bytes[..]).is_err(), "byte {position}");
         bytes[position] ^= 1 << (position % 8);
     }
 }
@@ -227,7 +227,7 @@ fn errors_say_what_is_wrong() {
     let cut = error(&whole[..whole.len() - 1]).to_string();
     assert_eq!(
         cut,
-        format!("the snapshot is cut off after {} octets", whole.len() - 1)
+        format!("the snapshot is cut off after {} bytes", whole.len() - 1)
     );
     // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
     let cut = error(&whole[..whole.len() - 17]);
@@ -257,10 +257,10 @@ fn errors_say_what_is_wrong() {
     damaged[20] ^= 1;
     let damaged = error(&damaged).to_string();
     assert!(
-        damaged.starts_with("the snapshot is damaged in the chunk at octet 10: "),
+        damaged.starts_with("the snapshot is damaged in the chunk at byte 10: "),
         "{damaged}"
     );
-    // The last octet before the checksum is the number of checks.
+    // The last byte before the checksum is the number of checks.
     let less = change(whole.len() - 5, 1).to_string();
     assert_eq!(
         less,

@@ -244,7 +244,7 @@ proptest! {
         let bytes = encode(&command);
         let end = end.index(bytes.len());
         let cut = matches!(decode(&bytes[..end]), Err(StoredError::Malformed { .. }));
-        prop_assert!(cut, "{} octets", end);
+        prop_assert!(cut, "{} bytes", end);
     }
 
     #[test]
@@ -305,11 +305,11 @@ fn every_truncation_and_flipped_bit_is_an_error() {
         operations: vec![registration(node_with_id("n1", "", 1), Some(own), checks)],
     });
     for position in 0..bytes.len() {
-        assert!(decode(&bytes[..position]).is_err(), "{position} octets");
+        assert!(decode(&bytes[..position]).is_err(), "{position} bytes");
         for bit in 0..8 {
             assert!(
                 flip_is_detected(&bytes, position, bit),
-                "octet {position} bit {bit}"
+                "byte {position} bit {bit}"
             );
         }
     }
@@ -357,10 +357,10 @@ fn data_from_a_later_release_is_rejected() {
         ("kind of deregistration", 3)
     );
     let longer = body(2, &[0, 1, b'a', 7, 7]);
-    let beyond = "octets after the last field of an operation";
+    let beyond = "bytes after the last field of an operation";
     assert_eq!(newer(&framed(1, 2, &longer)), (beyond, 2));
     let node = body(1, &[8, 1, b'a', 0, 0, 0, 0, 9, 9]);
-    let beyond = "octets after the last field of a node";
+    let beyond = "bytes after the last field of a node";
     assert_eq!(newer(&framed(1, 1, &node)), (beyond, 2));
 }
 
@@ -388,11 +388,11 @@ fn declared_lengths_are_not_trusted() {
 fn errors_say_what_and_where() {
     let read = decode(&framed(1, 2, &body(2, &[0, 2, 0xff, 0xfe])));
     let error = read.unwrap_err().to_string();
-    assert_eq!(error, "malformed at octet 30: a text is not UTF-8");
+    assert_eq!(error, "malformed at byte 30: a text is not UTF-8");
     let mut bytes = framed(1, 2, &body(2, &[0, 1, b'a']));
     bytes[27] ^= 1;
     let error = decode(&bytes).unwrap_err().to_string();
-    assert!(error.ends_with("the octets are damaged"), "{error}");
+    assert!(error.ends_with("the bytes are damaged"), "{error}");
 }
 
 #[test]

@@ -111,7 +111,7 @@ async fn invalid_keyring_request_is_rejected_up_front() {
         (keyring_request("use", "zz!"), "key is not base64 text"),
         (
             keyring_request("install", "AAAA"),
-            "key has 3 octets, it must have 16, 24 or 32",
+            "key has 3 bytes, it must have 16, 24 or 32",
         ),
         (relay, range),
         (change, local),

@@ -271,7 +271,7 @@ fn invalid_services_are_rejected() {
         (
             &format!(r#"{{"Name":"{label}"}}"#),
             &format!(
-                "service name \"{label}\" has a label of 64 octets, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
+                "service name \"{label}\" has a label of 64 bytes, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
             ),
         ),
         (

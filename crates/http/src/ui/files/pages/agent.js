@@ -221,13 +221,13 @@ export const ttlOf = ({ TTL }) => TTL && `Clients keep the answer for ${TTL.Seco
 export const answerRows = ({ Answers }) =>
   rows(
     "answers",
-    Answers.map(({ Client, Status, Records, Octets, Truncated, Limit, ExtendedErrors }) =>
+    Answers.map(({ Client, Status, Records, Bytes, Truncated, Limit, ExtendedErrors }) =>
       h(
         "li",
         { key: Client },
         h("span", Client),
         h("span", Status),
-        h("span", `${several(Records, "record")}, ${Octets} octets`),
+        h("span", `${several(Records, "record")}, ${Bytes} bytes`),
         h(
           "span.why",
           [

@@ -1,6 +1,6 @@
 // The KV and session pages. Every KV write is a transaction.
 
-import { curl, get, herald, operand, octetsOf, parse, put, segment, stringify, textOf, valueOf } from "../api.js";
+import { curl, get, herald, operand, bytesOf, parse, put, segment, stringify, textOf, valueOf } from "../api.js";
 import { ask, attempt, done, writeButton } from "../controls.js";
 import { h } from "../dom.js";
 import { SAMPLE_SECONDS } from "../visit.js";
@@ -22,7 +22,7 @@ import {
   someRows,
 } from "../widgets.js";
 
-const HEX_OCTETS_MAX = 1024;
+const MAX_HEX_BYTES = 1024;
 
 /** Unsaved drafts by page URL, each with its original entry. They survive navigation. */
 const drafts = new Map();
@@ -130,13 +130,13 @@ function keyView(visit, key, entry) {
 }
 
 function valueView({ Value }) {
-  const octets = octetsOf(Value);
+  const bytes = bytesOf(Value);
   const hex = () =>
-    Array.from(octets.slice(0, HEX_OCTETS_MAX), (octet) => octet.toString(16).padStart(2, "0")).join(" ");
+    Array.from(bytes.slice(0, MAX_HEX_BYTES), (byte) => byte.toString(16).padStart(2, "0")).join(" ");
   const text = textOf(Value);
   const [kind, content] =
-    text === null ? ["Binary", hex() + (octets.length > HEX_OCTETS_MAX ? " …" : "")] : formatted(text);
-  return [h("p.dim", `${kind}, ${several(octets.length, "octet")}`), h("pre", content)];
+    text === null ? ["Binary", hex() + (bytes.length > MAX_HEX_BYTES ? " …" : "")] : formatted(text);
+  return [h("p.dim", `${kind}, ${several(bytes.length, "byte")}`), h("pre", content)];
 }
 
 /** Names the format of a text. JSON is indented only where that changes nothing else, such as a long number. */
