@@ -273,7 +273,7 @@ async fn check_history(network: Option<Network>) {
     match &network {
         Some(network) => cluster = network.cluster_with(3, &[locks::MIN_TTL_FLAG]).await,
         None => (1..=3).for_each(|number| {
-            _ = cluster.add(number, &["-bootstrap-expect=3", locks::MIN_TTL_FLAG])
+            _ = cluster.add(number, &["-bootstrap-expect=3", locks::MIN_TTL_FLAG]);
         }),
     }
     let node = json!({"Node": locks::NODE, "Address": "10.0.0.1"});

@@ -351,7 +351,7 @@ impl State {
                 created.map_err(ApplyError::rejected)?;
             }
             Operation::Session(session::Operation::Invalidate(id)) => {
-                self.invalidate_session(id, ctx)
+                self.invalidate_session(id, ctx);
             }
             Operation::Query(operation) => {
                 let applied = self.queries.apply(operation, &self.sessions, ctx);

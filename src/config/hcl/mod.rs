@@ -131,7 +131,7 @@ impl Parser<'_> {
             labels => {
                 node = labels
                     .iter()
-                    .rfold(node, |node, label| node.nest_under(label))
+                    .rfold(node, |node, label| node.nest_under(label));
             }
         }
         Ok(self.entry(key, line, node))

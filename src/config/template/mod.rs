@@ -188,7 +188,7 @@ fn evaluate_stage(
         ("sort", [Word::Text(keys)]) => sort(&mut selection, keys)?,
         ("limit", [Word::Name(count)]) => selection.truncate(number(count)?),
         ("offset", [Word::Name(count)]) => {
-            drop(selection.drain(..number(count)?.min(selection.len())))
+            drop(selection.drain(..number(count)?.min(selection.len())));
         }
         ("attr", [Word::Text(name)]) => {
             let value = selection

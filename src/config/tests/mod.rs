@@ -967,9 +967,7 @@ fn old_name_of_a_setting_works_with_a_warning() {
         let warnings = std::mem::take(&mut renamed.warnings);
         let expected = format!("{block}.{old}: is deprecated: use {block}.{new}");
         assert!(
-            warnings
-                .iter()
-                .any(|it| it.to_string().ends_with(&expected)),
+            warnings.iter().any(|it| it.clone().ends_with(&expected)),
             "{warnings:?}"
         );
         renamed.warnings.clone_from(&current.warnings);

@@ -213,7 +213,7 @@ impl UpstreamResults {
         match presence {
             Some(presence) => results.names.push((key, presence)),
             None if fresh => {
-                (results.leader, results.names) = (LeaderSync::Unreachable, Vec::new())
+                (results.leader, results.names) = (LeaderSync::Unreachable, Vec::new());
             }
             None => {
                 results.is_unreachable = true;
@@ -254,7 +254,7 @@ impl Upstream {
                     return attempt(&results).ok().flatten().ok_or(EdeCode::NotReady);
                 }
                 Err(LookupMiss::Remote(name)) => {
-                    results.fetch_remote(datacenters, name, wan_deadline).await
+                    results.fetch_remote(datacenters, name, wan_deadline).await;
                 }
                 // Reserve half the time for a stale result, if that is allowed. Otherwise use all
                 // of it: a failover spends a second on each unresponsive datacenter.

@@ -305,7 +305,7 @@ impl Network {
             SimEvent::Join(joiner, contact) => self.try_join(joiner, contact),
             SimEvent::Packet(from, to, payload) => self.receive(from, to, payload),
             SimEvent::PushPullRequest(from, to, join, bytes) => {
-                self.on_push_pull_request(from, to, join, &bytes)
+                self.on_push_pull_request(from, to, join, &bytes);
             }
             SimEvent::PushPullResponse(from, to, bytes) => {
                 let joining = &mut self.members[to].joining;

@@ -355,7 +355,7 @@ impl Delegate for SerfLayer {
             Event::Left(node) => self.on_died(now, node, actions),
             Event::Updated(node) => self.on_updated(node, actions),
             Event::Reachability(result) => {
-                actions.notices.push(Notice::Reachability(result.clone()))
+                actions.notices.push(Notice::Reachability(result.clone()));
             }
             Event::Conflict { known, other } => {
                 if self.conflicts.should_log(now, &known.name) {

@@ -99,7 +99,7 @@ impl Swim {
                 Some(SwimState::Left) => self.on_dead(step, &accusation(node.name)),
                 // A node that the peer considers dead may be alive, so give it time to refute.
                 Some(SwimState::Suspect | SwimState::Dead) => {
-                    self.on_suspect(step, &accusation(&own))
+                    self.on_suspect(step, &accusation(&own));
                 }
                 None => {}
             }

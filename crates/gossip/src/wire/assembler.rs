@@ -56,7 +56,7 @@ pub fn seal_stream(
     out.extend_from_slice(&associated_data);
     associated_data.extend_from_slice(&settings.label);
     ciphers.seal(&associated_data, &mut out, |out| {
-        out.extend_from_slice(content)
+        out.extend_from_slice(content);
     });
     out
 }

@@ -261,7 +261,7 @@ impl OpenConnection {
         };
         match result {
             Err(error) if error.is_parse_too_large() => {
-                server.metrics.record_limit_hit(Limit::Header)
+                server.metrics.record_limit_hit(Limit::Header);
             }
             Err(error) if !error.is_parse() => {
                 let mut timed_stream = connection.into_parts().io.into_inner();

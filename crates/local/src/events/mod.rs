@@ -85,10 +85,10 @@ async fn receive_loop(
         {
             // There are no subscribers if remote execution is disabled.
             Ok(Some(event)) if event.name == REMOTE_EXEC_EVENT => {
-                drop(executions.send(event.into()))
+                drop(executions.send(event.into()));
             }
             Ok(Some(event)) => {
-                recent_sender.send_modify(|recent| *recent = push_bounded(recent, event))
+                recent_sender.send_modify(|recent| *recent = push_bounded(recent, event));
             }
             Ok(None) => {}
             Err(RecvError::Lagged(missed)) => {

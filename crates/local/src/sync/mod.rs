@@ -285,7 +285,7 @@ fn log_capacity_event(event: Option<CapacityEvent>) {
              has capacity: {first}"
         ),
         Some(CapacityEvent::Recovered) => {
-            tracing::info!("the catalog has capacity again for this node's entries")
+            tracing::info!("the catalog has capacity again for this node's entries");
         }
         None => {}
     }

@@ -120,7 +120,7 @@ pub(super) fn apply(
         match applied {
             Ok(_) => results.extend(result_of(step, state)),
             Err(ApplyError::Rejected(rejection)) => {
-                failures.push((position, rejection.to_string()))
+                failures.push((position, rejection.to_string()));
             }
             Err(ApplyError::Invariant(violation)) => return Err(violation.into()),
         }

@@ -57,7 +57,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             match operation.validate() {
                 Ok(step) if WRITES || !step.verb().is_write() => steps.push(step),
                 Ok(_) => {
-                    failures.push((position, "a read-only transaction cannot write".to_owned()))
+                    failures.push((position, "a read-only transaction cannot write".to_owned()));
                 }
                 Err(reason) => failures.push((position, reason)),
             }

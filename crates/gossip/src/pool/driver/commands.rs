@@ -25,10 +25,10 @@ impl Driver {
                 let _ = reply.send(outcome);
             }
             Command::LocalState { join, offer, reply } => {
-                drop(reply.send(encode_local_state(protocol, join, offer)))
+                drop(reply.send(encode_local_state(protocol, join, offer)));
             }
             Command::Merge(remote_state, reply) => {
-                drop(reply.send(self.merge(protocol, &remote_state)))
+                drop(reply.send(self.merge(protocol, &remote_state)));
             }
             Command::Respond(remote_state, reply) => self.respond(protocol, &remote_state, reply),
             Command::User(from, content) => {

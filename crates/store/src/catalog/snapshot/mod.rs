@@ -48,7 +48,7 @@ pub(crate) fn write(
     };
     let mut counts = EntryCounts::default();
     chunks.write_entry(TABLES, |fields| {
-        header.encode(state.node_extension(), fields)
+        header.encode(state.node_extension(), fields);
     })?;
     for service in state.catalog.services() {
         counts.services += 1;
@@ -57,7 +57,7 @@ pub(crate) fn write(
     for node in state.catalog.nodes() {
         counts.nodes += 1;
         chunks.write_entry(NODES, |fields| {
-            rows::encode_node(node, state.node_extension(), fields)
+            rows::encode_node(node, state.node_extension(), fields);
         })?;
         for instance in node.instances() {
             counts.instances += 1;
@@ -119,7 +119,7 @@ impl EntryDecoder {
             (NodePart::Instance(row), Some(host)) => host.add_instance(row)?,
             (NodePart::Check(row), Some(host)) => host.add_check(row)?,
             (NodePart::Instance(_), None) => {
-                Err(InvariantViolation("an instance without its node"))?
+                Err(InvariantViolation("an instance without its node"))?;
             }
             (NodePart::Check(_), None) => Err(InvariantViolation("a check without its node"))?,
         }
