@@ -105,7 +105,7 @@ impl Responder {
 
     /// Returns the datacenter that answered the last query instead of this one.
     pub(super) fn failed_over(&self) -> Option<&Datacenter> {
-        self.state.failed_over.as_ref()
+        self.state.query.failed_over.as_ref()
     }
 
     /// Answers one query. `results` is what the slow path has fetched. It is `None` on a worker,
@@ -156,13 +156,13 @@ impl Responder {
                 };
                 let reply = exchange.reply(&mut self.state, &mut self.remotes, buffer);
                 let reply = exchange.check_misses(&mut self.state, buffer, reply);
-                self.summary.stale = self.state.stale;
-                self.summary.partial = self.state.is_partial;
-                self.summary.failed_over = self.state.failed_over.is_some();
+                self.summary.stale = self.state.query.stale;
+                self.summary.partial = self.state.query.is_partial;
+                self.summary.failed_over = self.state.query.failed_over.is_some();
                 if settings.has_recursors() && !exchange.may_recurse() {
                     dispatch::deny_recursion(buffer, reply);
                 }
-                match self.state.pending_alias {
+                match self.state.query.pending_alias {
                     None => reply,
                     Some(target) => exchange.dispatch_alias(buffer, reply, target),
                 }
@@ -186,7 +186,7 @@ impl Handler for Responder {
     }
 
     fn take_miss(&mut self) -> Option<LookupMiss> {
-        self.state.miss.take()
+        self.state.query.miss.take()
     }
 
     fn summary(&self) -> handler::QuerySummary {
@@ -250,9 +250,9 @@ impl Exchange<'_> {
 
     /// Returns `reply`, unless it was built while a name it depends on was missing from memory.
     fn check_misses(&self, state: &mut WorkerState, buffer: &mut [u8], reply: Reply) -> Reply {
-        let is_name_missing = matches!(state.miss, Some(LookupMiss::Name { .. }));
+        let is_name_missing = matches!(state.query.miss, Some(LookupMiss::Name { .. }));
         // Answers given before the catalog is loaded do not depend on it.
-        if !self.freshness.is_loaded() || !(is_name_missing || state.lost_confirmed_name) {
+        if !self.freshness.is_loaded() || !(is_name_missing || state.query.lost_confirmed_name) {
             return reply;
         }
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
@@ -263,7 +263,7 @@ impl Exchange<'_> {
             return Reply::Slow;
         }
         // Whether the name exists is still unknown, so answer SERVFAIL, never NXDOMAIN.
-        (state.miss, state.stale) = (None, false);
+        (state.query.miss, state.query.stale) = (None, false);
         let mut message = self.message(buffer, self.settings.primary());
         let outcome = Outcome::failed(EdeCode::NotReady);
         self.finish(state, &mut message, outcome, Duration::ZERO)
@@ -287,7 +287,7 @@ impl Exchange<'_> {
             self.name.label_count() - zone.label_count,
             self.settings,
         );
-        state.when_empty = match (target, query_name) {
+        state.query.when_empty = match (target, query_name) {
             (DatacenterMatch::Remote, _) => {
                 return self.answer_remote(state, remotes, buffer, zone, query_name);
             }
@@ -297,9 +297,12 @@ impl Exchange<'_> {
             (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
             (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
-        match self.answer_local(state, buffer, zone, query_name) {
-            Reply::Slow => self.fail_over(state, remotes, buffer, zone, query_name),
-            reply => reply,
+        let reply = self.answer_local(state, buffer, zone, query_name);
+        match std::mem::take(&mut state.query.when_empty) {
+            WhenEmpty::Deferred(Some(failover)) => {
+                self.fail_over(state, remotes, buffer, (zone, query_name), &failover)
+            }
+            _ => reply,
         }
     }
 
@@ -442,8 +445,8 @@ impl Exchange<'_> {
         outcome: Outcome,
         age: Duration,
     ) -> Reply {
-        state.stale |= age > STALE_AFTER;
-        let stale = state.stale.then_some(match outcome.rcode {
+        state.query.stale |= age > STALE_AFTER;
+        let stale_code = state.query.stale.then_some(match outcome.rcode {
             Rcode::NxDomain => EdeCode::StaleNxdomain,
             _ => EdeCode::StaleAnswer,
         });
@@ -453,14 +456,14 @@ impl Exchange<'_> {
             truncated: outcome.truncated,
         };
         let edns = self.edns;
-        let partial = state.coverage.map(|_| EdeCode::Other);
-        let errors = [stale, outcome.error.or(partial)];
+        let partial = state.query.coverage.map(|_| EdeCode::Other);
+        let errors = [stale_code, outcome.error.or(partial)];
         let length = if edns.is_none() || errors == [None, None] {
             message.finish(header, edns, &[])
         } else {
-            let detail = || match state.coverage {
+            let detail = || match state.query.coverage {
                 Some(coverage) => EdeText::new(format_args!("{coverage}")),
-                None => EdeText::new(format_args!("{}", state.exclusions)),
+                None => EdeText::new(format_args!("{}", state.query.exclusions)),
             };
             let text = |code| (code == EdeCode::Other).then(detail);
             message.finish(header, edns, &errors.map(|code| Some((code?, text(code?)))))
@@ -486,7 +489,7 @@ impl Exchange<'_> {
             None => Staleness::NeedsLeader,
             Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
             Some(LeaderSync::NotAttempted) if state.catalog_mode == CatalogMode::Complete => {
-                state.miss = Some(LookupMiss::Freshness);
+                state.query.miss = Some(LookupMiss::Freshness);
                 Staleness::NeedsLeader
             }
             Some(LeaderSync::NotAttempted) => {

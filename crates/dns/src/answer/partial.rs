@@ -42,7 +42,7 @@ pub(crate) fn report(
     found: &ServiceMatch<'_>,
     omission: Omission,
 ) {
-    state.is_partial = true;
+    state.query.is_partial = true;
     // With TC set, the client knows and can retry over TCP.
     let signals_truncation = context.settings.enable_truncate
         && omission.limit != AnswerLimit::Addresses
@@ -60,7 +60,7 @@ pub(crate) fn report(
         answered: omission.answered,
         instances: instances.max(omission.answered + 1),
     };
-    state.coverage = fits.then_some(coverage);
+    state.query.coverage = fits.then_some(coverage);
     if should_log {
         log_partial_answer(context.client, &found.view.name, coverage, omission.limit);
     }

@@ -49,7 +49,7 @@ pub(crate) fn answer(
     {
         let fresh = state.catalog_mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
-        state.miss = Some(LookupMiss::PreparedQuery(Box::new(PreparedQueryCall::new(
+        state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(PreparedQueryCall::new(
             name,
             client,
             context.settings,

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use herald_types::Datacenter;
+use herald_types::{Datacenter, Failover};
 
 use super::{Exchange, STALE_AFTER};
 use crate::answer::query_name::{QueryName, datacenter_label};
@@ -96,7 +96,7 @@ impl Exchange<'_> {
             return self.answer_local(state, buffer, zone, QueryName::Missing);
         }
         if state.datacenters.is_partial() {
-            state.miss = Some(LookupMiss::Datacenters);
+            state.query.miss = Some(LookupMiss::Datacenters);
         } else if self.results.is_some() {
             return self.fail(state, buffer, zone, EdeCode::NotReady);
         }
@@ -135,7 +135,7 @@ impl Exchange<'_> {
         )
     }
 
-    /// Tries the failover datacenters in order, if the name was deferred. Stale views are used only
+    /// Tries the failover datacenters in order. Stale views are used only
     /// after all fresh ones.
     #[cold]
     pub(super) fn fail_over(
@@ -143,12 +143,9 @@ impl Exchange<'_> {
         state: &mut WorkerState,
         remotes: &mut RemoteStates,
         buffer: &mut [u8],
-        zone: &Zone,
-        query_name: QueryName,
+        (zone, query_name): (&Zone, QueryName),
+        failover: &Failover,
     ) -> Reply {
-        let WhenEmpty::Deferred(Some(failover)) = std::mem::take(&mut state.when_empty) else {
-            return Reply::Slow;
-        };
         let (mut is_unknown, mut has_stale) = (false, false);
         let rounds = [false, true].into_iter();
         for (allows_stale, datacenter) in
@@ -167,7 +164,7 @@ impl Exchange<'_> {
                 }
                 RemoteLookup::Unknown => continue,
                 RemoteLookup::NotListed => {
-                    state.miss = Some(LookupMiss::Datacenters);
+                    state.query.miss = Some(LookupMiss::Datacenters);
                     return Reply::Slow;
                 }
                 RemoteLookup::Unwatched if self.results.is_none() => return Reply::Slow,
@@ -175,7 +172,7 @@ impl Exchange<'_> {
             };
             match attempt {
                 Attempt::Reply(reply) => {
-                    state.failed_over = (reply != Reply::Slow).then(|| datacenter.clone());
+                    state.query.failed_over = (reply != Reply::Slow).then(|| datacenter.clone());
                     return reply;
                 }
                 Attempt::Empty => {}
@@ -186,7 +183,7 @@ impl Exchange<'_> {
         if is_unknown {
             return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
         }
-        state.stale = has_stale;
+        state.query.stale = has_stale;
         self.answer_local(state, buffer, zone, query_name)
     }
 
@@ -219,7 +216,7 @@ impl Exchange<'_> {
             buffer.get(..self.received.length).unwrap_or_default(),
             results,
         );
-        remote_state.when_empty = if is_failover {
+        remote_state.query.when_empty = if is_failover {
             WhenEmpty::Defer
         } else {
             WhenEmpty::Deny
@@ -238,17 +235,18 @@ impl Exchange<'_> {
         );
         let reply = exchange.check_misses(remote_state, buffer, reply);
         if reply != Reply::Slow {
-            (state.stale, state.is_partial) = (remote_state.stale, remote_state.is_partial);
-            state.pending_alias = remote_state.pending_alias;
+            (state.query.stale, state.query.is_partial) =
+                (remote_state.query.stale, remote_state.query.is_partial);
+            state.query.pending_alias = remote_state.query.pending_alias;
             return Attempt::Reply(reply);
         }
         let has_failed = results.is_some_and(UpstreamResults::is_unreachable);
-        match remote_state.miss.take() {
+        match remote_state.query.miss.take() {
             Some(_) if has_failed || (is_failover && watched.is_unreachable()) => {
                 Attempt::Unreachable
             }
             Some(LookupMiss::Name { key, fresh }) => {
-                state.miss = Some(LookupMiss::Remote(RemoteName {
+                state.query.miss = Some(LookupMiss::Remote(RemoteName {
                     datacenter: watched.datacenter.clone(),
                     key,
                     fresh,
@@ -256,7 +254,9 @@ impl Exchange<'_> {
                 }));
                 Attempt::Reply(reply)
             }
-            None if matches!(remote_state.when_empty, WhenEmpty::Deferred(_)) => Attempt::Empty,
+            None if matches!(remote_state.query.when_empty, WhenEmpty::Deferred(_)) => {
+                Attempt::Empty
+            }
             _ => Attempt::Reply(reply),
         }
     }

@@ -32,6 +32,7 @@ use crate::wire::name::{DottedName, Name};
 /// A worker's caches and scratch space, and the state of its current query.
 #[derive(Debug)]
 pub(crate) struct WorkerState {
+    pub(crate) query: QueryState,
     pub(crate) catalog: Reader,
     pub(crate) services: SlotCache<ServiceView>,
     nodes: SlotCache<NodeView>,
@@ -41,6 +42,22 @@ pub(crate) struct WorkerState {
     pub(crate) dotted: DottedName,
     /// The name being followed in an alias chain.
     pub(crate) alias_name: Name,
+    pub(crate) log_throttle: LogThrottle,
+    unencodable: Counter,
+    pub(crate) catalog_mode: CatalogMode,
+    /// The names that servers have resolved for this query.
+    resolved_names: Vec<(ViewKey, Presence)>,
+    /// A copy of the query, in case it is needed after the answer has overwritten it.
+    pub(crate) saved_query: Vec<u8>,
+    /// Names that are missing from a partial catalog because they do not exist.
+    pub(crate) negative_cache: Option<AbsentNames>,
+    /// Determines which names fail over.
+    pub(crate) datacenters: Datacenters,
+}
+
+/// What a worker has found out about its current query. It is reset as a whole for each query.
+#[derive(Debug, Default)]
+pub(crate) struct QueryState {
     /// The kind of target that the answer ends in, if the chain is unfinished.
     pub(crate) pending_alias: Option<PendingAlias>,
     /// Why no instance of the queried service is eligible.
@@ -51,21 +68,10 @@ pub(crate) struct WorkerState {
     pub(crate) is_partial: bool,
     /// How many instances it contains, if that can be reported to the client.
     pub(crate) coverage: Option<Coverage>,
-    pub(crate) log_throttle: LogThrottle,
-    unencodable: Counter,
-    pub(crate) catalog_mode: CatalogMode,
-    /// The names that servers have resolved for this query.
-    resolved_names: Vec<(ViewKey, Presence)>,
     /// The first thing that must be fetched from the upstream.
     pub(crate) miss: Option<LookupMiss>,
     /// Whether a name that a server confirmed was evicted from memory during this query.
     pub(crate) lost_confirmed_name: bool,
-    /// A copy of the query, in case it is needed after the answer has overwritten it.
-    pub(crate) saved_query: Vec<u8>,
-    /// Names that are missing from a partial catalog because they do not exist.
-    pub(crate) negative_cache: Option<AbsentNames>,
-    /// Determines which names fail over.
-    pub(crate) datacenters: Datacenters,
     pub(crate) when_empty: WhenEmpty,
     /// The datacenter that answered instead of this one.
     pub(crate) failed_over: Option<Datacenter>,
@@ -161,7 +167,7 @@ pub(crate) struct Glue {
 pub(crate) struct Outcome {
     pub(crate) rcode: Rcode,
     pub(crate) truncated: bool,
-    /// The extended error. The text of [`EdeCode::Other`] comes from [`WorkerState::exclusions`].
+    /// The extended error. The text of [`EdeCode::Other`] comes from [`QueryState::exclusions`].
     pub(crate) error: Option<EdeCode>,
 }
 
@@ -198,14 +204,11 @@ impl WorkerState {
             } else {
                 CatalogMode::Partial
             },
+            query: QueryState::default(),
             resolved_names: Vec::new(),
-            miss: None,
-            lost_confirmed_name: false,
             saved_query: Vec::new(),
             negative_cache: None,
             datacenters: Datacenters::default(),
-            when_empty: WhenEmpty::Deny,
-            failed_over: None,
             catalog,
             services: SlotCache::new(random.next_u64()),
             nodes: SlotCache::new(random.next_u64()),
@@ -214,11 +217,6 @@ impl WorkerState {
             glue: Vec::new(),
             dotted: DottedName::default(),
             alias_name: Name::default(),
-            pending_alias: None,
-            exclusions: Exclusions::default(),
-            stale: false,
-            is_partial: false,
-            coverage: None,
             log_throttle: LogThrottle::new(partial_log),
             unencodable,
         }
@@ -325,10 +323,12 @@ impl WorkerState {
         let mut known = self.resolved_names.iter();
         match known.find(|(known, _)| *known == key) {
             Some((_, Presence::Missing)) => {}
-            Some((_, Presence::Present)) => self.lost_confirmed_name = true,
+            Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
             None => {
                 let fresh = self.catalog_mode == CatalogMode::Outdated;
-                self.miss.get_or_insert(LookupMiss::Name { key, fresh });
+                self.query
+                    .miss
+                    .get_or_insert(LookupMiss::Name { key, fresh });
             }
         }
     }
@@ -337,9 +337,9 @@ impl WorkerState {
     /// whether it did.
     #[cold]
     pub(crate) fn try_defer(&mut self, service: &[u8]) -> bool {
-        let failover = match self.when_empty {
+        let failover = match self.query.when_empty {
             // The service may still have instances here that the upstream has yet to supply.
-            _ if self.miss.is_some() => return false,
+            _ if self.query.miss.is_some() => return false,
             WhenEmpty::Deny | WhenEmpty::Deferred(_) => return false,
             WhenEmpty::Defer => None,
             WhenEmpty::FailOver => match self.datacenters.failover(service) {
@@ -347,19 +347,13 @@ impl WorkerState {
                 failover => failover,
             },
         };
-        self.when_empty = WhenEmpty::Deferred(failover);
+        self.query.when_empty = WhenEmpty::Deferred(failover);
         true
     }
 
     /// Resets the per-query state. `known` holds the upstream results for the new query.
     pub(crate) fn start_query(&mut self, query: &[u8], known: Option<&UpstreamResults>) {
-        self.miss = None;
-        self.lost_confirmed_name = false;
-        self.stale = false;
-        self.is_partial = false;
-        self.coverage = None;
-        self.pending_alias = None;
-        self.failed_over = None;
+        self.query = QueryState::default();
         if self.catalog_mode != CatalogMode::Complete {
             self.catalog_mode = CatalogMode::Partial;
             self.saved_query.clear();

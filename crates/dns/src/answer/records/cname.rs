@@ -92,7 +92,7 @@ pub(crate) fn follow(
     state.alias_name = name;
     match destination.section {
         // RFC 1034 §4.3.2: the CNAME itself answers ANY.
-        Section::Answer if context.qtype != rtype::ANY => state.pending_alias = pending,
+        Section::Answer if context.qtype != rtype::ANY => state.query.pending_alias = pending,
         // Drop an unresolved chain from the additional section. The client will query the target
         // itself.
         Section::Additional if pending.is_some() => message.rewind(start),

@@ -25,7 +25,7 @@ pub(crate) fn answer(
 ) -> Option<Outcome> {
     let outcome = lookup::resolve(context, state, name, labels, |state, found| {
         if found.candidates.count(context, state, RecordKind::Target) == 0 {
-            state.exclusions = found.exclusions(state);
+            state.query.exclusions = found.exclusions(state);
             return None;
         }
         Some(write_records(context, state, message, &found, implied))
