@@ -14,20 +14,20 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
+use herald_base::conn_limit::quota::Reservation;
 use herald_base::metrics::metrics;
 
 use super::Shared;
-use super::core::Core;
+use super::change::{Change, Rejection};
 use super::error::{ChangeError, PersistError};
 use super::journal::{FileError, JournalFiles, Record};
 
 /// Maximum number of changes queued for the disk.
 pub(super) const MAX_QUEUED_CHANGES: usize = 4_096;
-/// Maximum total size of the queued changes, as [`estimate_bytes`] estimates it. Each is held in memory
+/// Maximum total size of the queued changes, as [`Change::estimate_bytes`] estimates it. Each is held in memory
 /// twice.
 pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Maximum number of changes per write.
@@ -35,84 +35,14 @@ const MAX_BATCH_LEN: usize = 512;
 /// Maximum delay before check results are written.
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// Estimates the memory of a definition from the length of its `Debug` output, which includes all
-/// of its strings.
-pub(super) fn estimate_bytes(definition: &impl std::fmt::Debug) -> usize {
-    format!("{definition:?}").len()
-}
-
-/// A queued change.
-pub(super) trait Change: Send {
-    /// Returns the records to persist first; none if the change is rejected.
-    fn plan(&mut self, core: &Core) -> Vec<Record>;
-    /// Applies the change, unless it was rejected or the write failed, and sends the result to the
-    /// caller.
-    fn finish(self: Box<Self>, kept: Result<(), PersistError>, shared: &Shared);
-}
-
-/// The result of a change, with the generation that the catalog sync must reach.
-type ChangeOutcome<T, E> = Result<(T, Option<u64>), ChangeError<E>>;
-
-struct ChangeRequest<P, A, T, E> {
-    plan: Option<P>,
-    apply: A,
-    rejection: Option<E>,
-    reply: oneshot::Sender<ChangeOutcome<T, E>>,
-}
-
-/// Creates a change and the receiver of its result. `plan` must reject whatever `apply` would.
-pub(super) fn new_change<P, A, T, E>(
-    plan: P,
-    apply: A,
-) -> (Box<dyn Change>, oneshot::Receiver<ChangeOutcome<T, E>>)
-where
-    P: FnOnce(&Core) -> Result<Vec<Record>, E> + Send + 'static,
-    A: FnOnce(&mut Core, Instant) -> Result<T, E> + Send + 'static,
-    T: Send + 'static,
-    E: Send + 'static,
-{
-    let (reply, receiver) = oneshot::channel();
-    let request = ChangeRequest {
-        plan: Some(plan),
-        apply,
-        rejection: None,
-        reply,
-    };
-    (Box::new(request), receiver)
-}
-
-impl<P, A, T, E> Change for ChangeRequest<P, A, T, E>
-where
-    P: FnOnce(&Core) -> Result<Vec<Record>, E> + Send,
-    A: FnOnce(&mut Core, Instant) -> Result<T, E> + Send,
-    T: Send,
-    E: Send,
-{
-    fn plan(&mut self, core: &Core) -> Vec<Record> {
-        match self.plan.take().map(|plan| plan(core)) {
-            Some(Ok(records)) => records,
-            Some(Err(rejection)) => {
-                self.rejection = Some(rejection);
-                Vec::new()
-            }
-            None => Vec::new(),
-        }
-    }
-
-    fn finish(self: Box<Self>, kept: Result<(), PersistError>, shared: &Shared) {
-        let result = match (self.rejection, kept) {
-            (Some(rejection), _) => Err(ChangeError::Rejected(rejection)),
-            (None, Err(error)) => Err(ChangeError::Persist(error)),
-            (None, Ok(())) => {
-                let (result, generation) = shared.change(self.apply);
-                result
-                    .map(|result| (result, generation))
-                    .map_err(ChangeError::Rejected)
-            }
-        };
-        // The caller may have been cancelled; the change remains in effect.
-        drop(self.reply.send(result));
-    }
+/// A change that waits for the journal.
+pub(super) struct QueuedChange {
+    pub(super) change: Change,
+    /// The change's share of [`MAX_BACKLOG_BYTES`]. It is held here, because the change stays queued
+    /// if the caller is cancelled.
+    pub(super) reservation: Reservation,
+    /// Receives the generation that the catalog sync must reach.
+    pub(super) reply: oneshot::Sender<Result<Option<u64>, ChangeError<Rejection>>>,
 }
 
 metrics! {
@@ -134,10 +64,10 @@ pub(super) struct JournalWriter {
 }
 
 impl JournalWriter {
-    pub(super) fn new(shared: Arc<Shared>, kept: JournalFiles, metrics: JournalMetrics) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, files: JournalFiles, metrics: JournalMetrics) -> Self {
         Self {
             shared,
-            files: Arc::new(Mutex::new(kept)),
+            files: Arc::new(Mutex::new(files)),
             metrics,
             failing: false,
         }
@@ -146,7 +76,7 @@ impl JournalWriter {
     /// Runs until the agent stops, then flushes the deferred changes.
     pub(super) async fn run(
         mut self,
-        mut queue: mpsc::Receiver<Box<dyn Change>>,
+        mut queue: mpsc::Receiver<QueuedChange>,
         stopping: CancellationToken,
     ) {
         let mut write_at = None;
@@ -179,30 +109,44 @@ impl JournalWriter {
         self.flush_deferred().await;
     }
 
-    async fn commit_batch(&mut self, mut changes: Vec<Box<dyn Change>>) {
-        let plans: Vec<Vec<Record>> = {
+    async fn commit_batch(&mut self, batch: Vec<QueuedChange>) {
+        let (plans, rejections): (Vec<_>, Vec<_>) = {
             let core = self.shared.core();
-            changes
-                .iter_mut()
-                .map(|change| change.plan(&core))
-                .collect()
+            let plan = |queued: &QueuedChange| match queued.change.plan(&core) {
+                Ok(records) => (records, None),
+                Err(rejection) => (Vec::new(), Some(rejection)),
+            };
+            batch.iter().map(plan).unzip()
         };
         let records: Vec<Record> = plans.iter().flatten().cloned().collect();
-        let kept = if records.is_empty() {
+        let written = if records.is_empty() {
             Ok(())
         } else {
             self.metrics.writes.inc();
             self.append_registrations(plans).await
         };
-        let kept = kept.map_err(|reason| {
+        let written = written.map_err(|reason| {
             self.metrics.failures.inc();
             tracing::error!("rejecting registrations, cannot write the journal: {reason}");
             PersistError::Disk { reason }
         });
-        for change in changes {
-            change.finish(kept.clone(), &self.shared);
+        for (queued, rejection) in batch.into_iter().zip(rejections) {
+            drop(queued.reservation);
+            let outcome = match (rejection, &written) {
+                (Some(rejection), _) => Err(ChangeError::Rejected(rejection)),
+                (None, Err(error)) => Err(ChangeError::Persist(error.clone())),
+                (None, Ok(())) => {
+                    // An earlier change of this batch may still cause a rejection here.
+                    let (result, generation) = self
+                        .shared
+                        .change(|core, now| queued.change.apply(core, now));
+                    result.map(|()| generation).map_err(ChangeError::Rejected)
+                }
+            };
+            // The caller may have been cancelled; the change remains in effect.
+            drop(queued.reply.send(outcome));
         }
-        if kept.is_ok() {
+        if written.is_ok() {
             self.shared.core().reconcile_written(&records);
         }
     }
@@ -210,15 +154,15 @@ impl JournalWriter {
     /// Writes the deferred changes. Returns whether the write must be retried.
     async fn flush_deferred(&mut self) -> bool {
         let registrations = self.shared.core().take_registrations();
-        let mut kept = Ok(());
+        let mut written = Ok(());
         if !registrations.is_empty() {
-            kept = self.append_registrations(vec![registrations.clone()]).await;
-            if kept.is_err() {
+            written = self.append_registrations(vec![registrations.clone()]).await;
+            if written.is_err() {
                 self.shared.core().mark_unsaved(&registrations);
             }
         }
         let states_written = self.write_states().await;
-        self.track_failure(kept.and(states_written))
+        self.track_failure(written.and(states_written))
     }
 
     /// Writes the check states and notifies the TTL reports that wait for them.
@@ -253,7 +197,7 @@ impl JournalWriter {
     async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let all = move || shared.core().all_registrations();
-        self.write(move |kept| kept.append_registrations(registrations, all))
+        self.write(move |files| files.append_registrations(registrations, all))
             .await
     }
 
@@ -263,7 +207,7 @@ impl JournalWriter {
             let (now, wall_time) = (clock::now(), clock::since_epoch());
             shared.core().all_states(now, wall_time)
         };
-        self.write(move |kept| kept.append_states(states, all))
+        self.write(move |files| files.append_states(states, all))
             .await
     }
 
@@ -272,10 +216,10 @@ impl JournalWriter {
         &self,
         write: impl FnOnce(&mut JournalFiles) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), String> {
-        let kept = Arc::clone(&self.files);
+        let files = Arc::clone(&self.files);
         let written = tokio::task::spawn_blocking(move || {
-            let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
-            write(&mut kept)
+            let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+            write(&mut files)
         });
         match written.await {
             Ok(written) => written.map_err(|error| error.to_string()),

@@ -15,6 +15,7 @@
 //! the servers manage: the service `consul` and the check `serfHealth`.
 
 mod aliases;
+mod change;
 mod config;
 mod core;
 mod definition;
@@ -38,7 +39,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use herald_api::Api;
@@ -49,6 +50,7 @@ use herald_base::task::Tasks;
 use herald_health::{CheckRunner, RunnerConfig};
 use herald_types::{CheckId, Meta, Node, NodeName, ServiceId};
 
+use self::change::{Change, Rejection};
 pub use self::config::{Config, Limits, SyncConfig};
 use self::core::Core;
 pub use self::core::ServiceMaintenance;
@@ -58,8 +60,9 @@ pub use self::error::{
     UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
+use self::journal::JournalFiles;
 pub use self::journal::{FileError, OpenError, Storage};
-use self::journal::{JournalFiles, Record};
+use self::journal_writer::QueuedChange;
 pub use self::node::node_entry;
 pub use self::parse::DefinitionError;
 #[cfg(any(test, feature = "test-support"))]
@@ -93,7 +96,7 @@ pub struct Local {
     shared: Arc<Shared>,
     runner: Arc<CheckRunner>,
     /// The queue of the journal writer; `None` without a data directory.
-    journal_queue: Option<mpsc::Sender<Box<dyn journal_writer::Change>>>,
+    journal_queue: Option<mpsc::Sender<QueuedChange>>,
     /// Bounds the bytes in that queue.
     backlog: Quota,
 }
@@ -174,7 +177,7 @@ fn start_journal_writer(
     (files, content): (JournalFiles, journal::JournalContent),
     metrics: &Metrics,
     tasks: &Tasks,
-) -> mpsc::Sender<Box<dyn journal_writer::Change>> {
+) -> mpsc::Sender<QueuedChange> {
     let wall_time = clock::since_epoch();
     shared.change(|core, now| core.restore(now, wall_time, content));
     let (sender, queue) = mpsc::channel(journal_writer::MAX_QUEUED_CHANGES);
@@ -223,16 +226,11 @@ impl Local {
         definition: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let (to_plan, bytes) = (
-            definition.clone(),
-            journal_writer::estimate_bytes(&definition),
-        );
-        self.persist_and_apply(
-            bytes,
-            move |core| core.plan_register_service(&to_plan, replace_checks),
-            move |core, now| core.register_service(now, definition, replace_checks),
-        )
-        .await
+        let change = Change::RegisterService {
+            definition: Box::new(definition),
+            replace_checks,
+        };
+        self.commit(change).await
     }
 
     /// Removes a service and its checks. Waits like [`Local::register_service`].
@@ -243,13 +241,8 @@ impl Local {
         &self,
         id: &ServiceId,
     ) -> Result<(), ChangeError<UnknownService>> {
-        let (to_plan, id) = (id.clone(), id.clone());
-        self.persist_and_apply(
-            0,
-            move |core| core.plan_deregister_service(&to_plan),
-            move |core, _| core.deregister_service(&id),
-        )
-        .await
+        let change = Change::DeregisterService(id.clone());
+        self.commit(change).await
     }
 
     /// Adds or replaces a node or service check. An existing check keeps its status and output.
@@ -261,16 +254,8 @@ impl Local {
         &self,
         definition: CheckDefinition,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let (to_plan, bytes) = (
-            definition.clone(),
-            journal_writer::estimate_bytes(&definition),
-        );
-        self.persist_and_apply(
-            bytes,
-            move |core| core.plan_register_check(&to_plan),
-            move |core, now| core.register_check(now, definition),
-        )
-        .await
+        let change = Change::RegisterCheck(Box::new(definition));
+        self.commit(change).await
     }
 
     /// Removes a check. Waits like [`Local::register_service`].
@@ -278,13 +263,8 @@ impl Local {
     /// # Errors
     /// The check does not exist, or the removal cannot be persisted. Nothing changed.
     pub async fn deregister_check(&self, id: &CheckId) -> Result<(), ChangeError<UnknownCheck>> {
-        let (to_plan, id) = (id.clone(), id.clone());
-        self.persist_and_apply(
-            0,
-            move |core| core.plan_deregister_check(&to_plan),
-            move |core, _| core.deregister_check(&id),
-        )
-        .await
+        let change = Change::DeregisterCheck(id.clone());
+        self.commit(change).await
     }
 
     /// Updates a TTL check. A status change waits like [`Local::register_service`]; a change of the
@@ -316,17 +296,10 @@ impl Local {
         &self,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<Infallible>> {
-        let reason = reason.map(str::to_owned);
-        let to_plan = reason.clone();
-        self.persist_and_apply(
-            journal_writer::estimate_bytes(&reason),
-            move |core| Ok(core.plan_node_maintenance(to_plan.as_deref())),
-            move |core, now| {
-                core.set_node_maintenance(now, reason.as_deref());
-                Ok(())
-            },
-        )
-        .await
+        let change = Change::NodeMaintenance {
+            reason: reason.map(str::to_owned),
+        };
+        self.commit(change).await
     }
 
     /// Enables service maintenance with a reason, which may be empty, or disables it with `None`.
@@ -340,14 +313,12 @@ impl Local {
         kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<MaintenanceError>> {
-        let (id, reason) = (id.clone(), reason.map(str::to_owned));
-        let to_plan = (id.clone(), reason.clone());
-        self.persist_and_apply(
-            journal_writer::estimate_bytes(&reason),
-            move |core| core.plan_service_maintenance(&to_plan.0, kind, to_plan.1.as_deref()),
-            move |core, now| core.set_service_maintenance(now, &id, kind, reason.as_deref()),
-        )
-        .await
+        let change = Change::ServiceMaintenance {
+            id: id.clone(),
+            kind,
+            reason: reason.map(str::to_owned),
+        };
+        self.commit(change).await
     }
 
     /// Registers the services and checks of the configuration files, and removes those that only
@@ -398,28 +369,37 @@ impl Local {
         result
     }
 
-    /// Persists a change and then applies it. `plan` returns the records to write, and must reject
-    /// whatever `apply` would. `bytes` is the approximate memory that the change holds while
-    /// queued.
-    async fn persist_and_apply<E: Send + 'static>(
-        &self,
-        bytes: usize,
-        plan: impl FnOnce(&Core) -> Result<Vec<Record>, E> + Send + 'static,
-        apply: impl FnOnce(&mut Core, Instant) -> Result<(), E> + Send + 'static,
-    ) -> Result<(), ChangeError<E>> {
-        let Some(journal_writer) = &self.journal_queue else {
-            return self.change(apply).await.map_err(ChangeError::Rejected);
+    /// Persists and applies a change whose type of error is `E`.
+    async fn commit<E: TryFrom<Rejection>>(&self, change: Change) -> Result<(), ChangeError<E>> {
+        let result = self.persist_and_apply(change).await;
+        result.map_err(|error| match error {
+            ChangeError::Persist(error) => ChangeError::Persist(error),
+            ChangeError::Rejected(rejection) => {
+                let error = rejection.try_into().ok();
+                ChangeError::Rejected(error.expect("each kind of change has one type of error"))
+            }
+        })
+    }
+
+    async fn persist_and_apply(&self, change: Change) -> Result<(), ChangeError<Rejection>> {
+        let Some(queue) = &self.journal_queue else {
+            let applied = self.change(|core, now| change.apply(core, now)).await;
+            return applied.map_err(ChangeError::Rejected);
         };
         let backlog = ChangeError::Persist(PersistError::Backlog {
             max_bytes: journal_writer::MAX_BACKLOG_BYTES,
         });
-        let reservation = self.backlog.try_reserve(bytes).ok_or(backlog)?;
-        // The change stays queued if the caller is cancelled, so it must own its reservation.
-        let (change, outcome) = journal_writer::new_change(plan, move |core: &mut Core, now| {
-            drop(reservation);
-            apply(core, now)
-        });
-        journal_writer.try_send(change).map_err(|error| {
+        let reservation = self
+            .backlog
+            .try_reserve(change.estimate_bytes())
+            .ok_or(backlog)?;
+        let (reply, outcome) = oneshot::channel();
+        let queued = QueuedChange {
+            change,
+            reservation,
+            reply,
+        };
+        queue.try_send(queued).map_err(|error| {
             ChangeError::Persist(match error {
                 mpsc::error::TrySendError::Full(_) => PersistError::Busy {
                     limit: journal_writer::MAX_QUEUED_CHANGES,
@@ -428,8 +408,7 @@ impl Local {
             })
         })?;
         let outcome = outcome.await;
-        let ((), generation) =
-            outcome.unwrap_or(Err(ChangeError::Persist(PersistError::Stopping)))?;
+        let generation = outcome.unwrap_or(Err(ChangeError::Persist(PersistError::Stopping)))?;
         self.wait_until_synced(generation).await;
         Ok(())
     }
