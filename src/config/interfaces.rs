@@ -70,12 +70,12 @@ fn prefix_length(mask: IpAddr) -> u8 {
 
 /// Returns the interface of the IPv4 default route, from the Linux routing table.
 fn default_interface() -> Option<String> {
-    let routes = std::fs::read_to_string("/proc/net/route").ok()?;
-    routes.lines().skip(1).find_map(|line| {
-        let mut columns = line.split_whitespace();
-        let (name, destination) = (columns.next()?, columns.next()?);
-        (destination == "00000000").then(|| name.to_owned())
-    })
+    let mut routes = procfs::net::route().ok()?.into_iter();
+    Some(
+        routes
+            .find(|route| route.destination.is_unspecified())?
+            .iface,
+    )
 }
 
 impl Interface {

@@ -13,9 +13,10 @@ mod subject;
 mod view;
 
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -85,7 +86,7 @@ pub fn start(
 impl Watches {
     /// Starts the new definitions, and stops the watches that are no longer defined.
     pub fn load(&self, definitions: &[WatchDefinition]) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let mut before = mem::take(&mut *running);
         for definition in definitions {
             running.push(match before.iter().position(|(it, _)| it == definition) {

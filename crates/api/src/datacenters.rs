@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use parking_lot::{Mutex, MutexGuard};
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -124,7 +125,7 @@ impl WanRouter {
     /// Returns the routes after syncing them with the pool, so that every listed datacenter can be
     /// called.
     fn routes(&self) -> MutexGuard<'_, Routes> {
-        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = self.routes.lock();
         let members = self.pool.members();
         // The pool publishes a new list on every change, so the same pointer means the same
         // members.

@@ -2,11 +2,12 @@
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::RngExt;
 
 use herald_base::clock;
@@ -82,7 +83,7 @@ impl Server {
     /// Returns this server's single instance of `T`, creating it on first use. Method groups use it
     /// for unreplicated state, such as writes waiting for a batch.
     pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut all = self.unreplicated.lock().expect("the lock is not poisoned");
+        let mut all = self.unreplicated.lock();
         let value = all
             .entry(TypeId::of::<T>())
             .or_insert_with(|| Arc::<T>::default());

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use chrono::{DateTime, SecondsFormat};
+
 use herald_types::Timestamp;
 
 /// Returns the monotonic time for async code. Tests can pause this clock.
@@ -44,23 +46,14 @@ pub fn timestamp() -> Timestamp {
 
 /// A wall-clock time as a calendar date. Displays as RFC 3339, in UTC with milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Utc {
-    /// Year, month and day.
-    date: (u64, u64, u64),
-    /// Hour, minute and second.
-    time: (u64, u64, u64),
-    milliseconds: u32,
-}
+pub struct Utc(DateTime<chrono::Utc>);
 
 impl Utc {
-    /// Converts a duration since the Unix epoch.
+    /// Converts a duration since the Unix epoch. Saturates at the year 262,142.
     pub fn new(since_epoch: Duration) -> Self {
-        let seconds = since_epoch.as_secs();
-        Self {
-            date: date_from_days(seconds / 86_400),
-            time: (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60),
-            milliseconds: since_epoch.subsec_millis(),
-        }
+        let seconds = since_epoch.as_secs().try_into().unwrap_or(i64::MAX);
+        let time = DateTime::from_timestamp(seconds, since_epoch.subsec_nanos());
+        Self(time.unwrap_or(DateTime::<chrono::Utc>::MAX_UTC))
     }
 
     /// Converts a timestamp. Returns `None` if the timestamp is unknown.
@@ -71,39 +64,14 @@ impl Utc {
 
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.
     pub fn to_go_string(self) -> String {
-        let ((year, month, day), (hour, minute, second)) = (self.date, self.time);
-        format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} +0000 UTC")
+        self.0.format("%F %T +0000 UTC").to_string()
     }
 }
 
 impl fmt::Display for Utc {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ((year, month, day), (hour, minute, second)) = (self.date, self.time);
-        let milliseconds = self.milliseconds;
-        write!(
-            formatter,
-            "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milliseconds:03}Z"
-        )
+        formatter.write_str(&self.0.to_rfc3339_opts(SecondsFormat::Millis, true))
     }
-}
-
-/// Returns the Gregorian year, month and day that is `days` after 1970-01-01.
-fn date_from_days(days: u64) -> (u64, u64, u64) {
-    // Counted in years that begin in March, the leap day is the last of its year, and months follow
-    // a pattern of 153 days for every five.
-    let days = days + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let march_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * march_month + 2) / 5 + 1;
-    let month = if march_month < 10 {
-        march_month + 3
-    } else {
-        march_month - 9
-    };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
 #[cfg(test)]

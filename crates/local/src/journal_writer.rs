@@ -9,9 +9,10 @@
 //! TTL reports take effect immediately, whatever the disk does. Those that arrive during a write
 //! share the next one, and their responses wait for it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -218,7 +219,7 @@ impl JournalWriter {
     ) -> Result<(), String> {
         let files = Arc::clone(&self.files);
         let written = tokio::task::spawn_blocking(move || {
-            let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut files = files.lock();
             write(&mut files)
         });
         match written.await {

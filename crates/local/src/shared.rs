@@ -1,10 +1,11 @@
 //! The state shared by the tasks of `local`. Each change of the core is published and wakes the
 //! affected tasks.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -71,7 +72,7 @@ impl Shared {
     }
 
     pub(super) fn core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().expect("no holder of this lock panics")
+        self.core.lock()
     }
 
     /// Changes the core and publishes the result. Also returns the generation to wait for if the

@@ -7,10 +7,11 @@
 //! causes a wake-up. Both sides take the lock of the key's shard, which orders them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use dashmap::DashMap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::Scope;
@@ -78,7 +79,7 @@ impl Watches {
     }
 
     fn lock_shapes(&self) -> MutexGuard<'_, BTreeMap<PrefixShape, usize>> {
-        self.shapes.lock().expect("no holder panics")
+        self.shapes.lock()
     }
 
     #[cfg(test)]

@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use listenfd::ListenFd;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Prefix of the name under which an agent stores its sockets.
 const STORE_NAME_PREFIX: &str = "herald-stored-";
@@ -143,9 +144,7 @@ impl InheritedSockets {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<InheritedSocket>> {
-        self.inherited
-            .lock()
-            .expect("no holder of this lock panics")
+        self.inherited.lock()
     }
 }
 

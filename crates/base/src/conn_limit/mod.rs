@@ -5,8 +5,10 @@ pub mod quota;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Counts and limits open connections by client address.
 #[derive(Debug)]
@@ -102,7 +104,7 @@ impl ConnectionLimiter {
 
     /// Locks the counts, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, ConnectionCounts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }
 

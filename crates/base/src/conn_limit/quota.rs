@@ -5,8 +5,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Minimum number of tracked addresses before idle ones are swept.
@@ -57,11 +58,7 @@ impl QuotaPool {
     /// Returns the quota of `address`, shared by all its connections.
     pub fn for_address(&self, address: IpAddr) -> Quota {
         let address = address.to_canonical();
-        let mut sources = self
-            .0
-            .sources
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut sources = self.0.sources.lock();
         let known = sources.by_address.get(&address).and_then(Weak::upgrade);
         let per_source = known.unwrap_or_else(|| {
             let per_source = Arc::new(Semaphore::new(self.0.max_per_source));
@@ -181,7 +178,7 @@ mod tests {
         for host in 0..1_000_u32 {
             drop(pool.for_address(std::net::Ipv4Addr::from_bits(0x0a00_0000 + host).into()));
         }
-        let sources = pool.0.sources.lock().unwrap();
+        let sources = pool.0.sources.lock();
         assert!(sources.by_address.len() <= 2 * MIN_SWEEP_SIZE);
         assert!(sources.by_address[&address(1)].upgrade().is_some());
         drop(in_use);

@@ -4,10 +4,11 @@
 //! many.
 //! **Invariant**: without listeners, an event below the agent's own log level costs nothing extra.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use tracing::Level;
 
 use super::{Event, Format};
@@ -201,7 +202,7 @@ fn rank(level: Level) -> u8 {
 
 /// Locks `mutex`, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::clock;
@@ -64,7 +64,7 @@ impl OncePerAddress {
     /// Returns whether a line about `address` may be logged, and if so records it.
     pub fn should_log(&self, address: IpAddr) -> bool {
         let now = clock::now().saturating_duration_since(self.start);
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         logged.should_log(now, &address.to_canonical().to_string())
     }
 }

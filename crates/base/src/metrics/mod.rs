@@ -10,9 +10,10 @@ mod text;
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
@@ -84,7 +85,7 @@ impl Metrics {
         T: Clone + Send + 'static,
     {
         let sets = self.shared.sets.lock();
-        let mut sets = sets.unwrap_or_else(PoisonError::into_inner);
+        let mut sets = sets;
         let set = sets
             .entry(TypeId::of::<T>())
             .or_insert_with(|| Box::new(register(self)));
@@ -187,7 +188,7 @@ impl Metrics {
     /// Locks the registry, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, Registry> {
         let registry = &self.shared.registry;
-        registry.lock().unwrap_or_else(PoisonError::into_inner)
+        registry.lock()
     }
 }
 

@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -103,9 +104,7 @@ impl Cache {
     }
 
     fn generations(&self) -> MutexGuard<'_, Generations> {
-        self.generations
-            .lock()
-            .expect("no holder of this lock panics")
+        self.generations.lock()
     }
 }
 

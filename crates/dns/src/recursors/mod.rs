@@ -8,9 +8,10 @@ mod exchange;
 mod resolver;
 mod server;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use hickory_proto::op::Message;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use herald_base::metrics::Metrics;
@@ -75,6 +76,6 @@ impl Recursors {
     }
 
     fn current(&self) -> MutexGuard<'_, Option<Arc<Resolver>>> {
-        self.resolver.lock().expect("no holder of this lock panics")
+        self.resolver.lock()
     }
 }

@@ -7,12 +7,13 @@
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, Shared};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -187,6 +188,6 @@ impl Resolver {
     }
 
     fn lookups(&self) -> MutexGuard<'_, HashMap<Request, Lookup>> {
-        self.lookups.lock().expect("no holder of this lock panics")
+        self.lookups.lock()
     }
 }

@@ -10,12 +10,13 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, select_ok};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -125,7 +126,7 @@ impl Server {
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().expect("no holder of this lock panics")
+        self.health.lock()
     }
 }
 

@@ -1,10 +1,9 @@
 //! A pool of handlers and buffers, for queries that are answered outside the worker threads.
 
-use std::sync::Mutex;
-
 use super::udp::batch::MAX_MESSAGE_BYTES;
 use crate::handler::{Handler, HandlerFactory, QuerySummary, ReceivedQuery, Reply};
 use crate::upstream::{LookupMiss, UpstreamResults};
+use parking_lot::Mutex;
 
 /// A pool of handlers. Answering never awaits, so the pool never grows beyond the number of runtime
 /// threads, however many connections are open.
@@ -43,7 +42,7 @@ impl<H: Handler> HandlerPool<H> {
     }
 
     fn acquire(&self) -> PooledHandler<H> {
-        let free = self.free.lock().expect("no holder of this lock panics");
+        let free = self.free.lock();
         let pooled = { free }.pop();
         pooled.unwrap_or_else(|| PooledHandler {
             handler: (self.factory)(),
@@ -52,7 +51,7 @@ impl<H: Handler> HandlerPool<H> {
     }
 
     fn release(&self, pooled: PooledHandler<H>) {
-        let mut free = self.free.lock().expect("no holder of this lock panics");
+        let mut free = self.free.lock();
         free.push(pooled);
     }
 }

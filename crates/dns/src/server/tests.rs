@@ -6,12 +6,13 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::num::NonZeroUsize;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
+use parking_lot::Mutex;
 
 use herald_base::clock;
 
@@ -95,7 +96,7 @@ struct Gate {
 impl Handler for Gate {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.entered.send(()).unwrap();
-        self.release.lock().unwrap().recv().unwrap();
+        self.release.lock().recv().unwrap();
         Echo.handle(received, buffer)
     }
 }

@@ -16,11 +16,12 @@ mod response;
 mod tsig;
 
 use std::iter::once;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
@@ -197,11 +198,7 @@ impl Primary {
         sender: &mpsc::Sender<Vec<u8>>,
     ) {
         // The state is loaded under the lock, so that the summary only moves forward.
-        let mut summary = self
-            .0
-            .summary
-            .lock()
-            .expect("no holder of this lock panics");
+        let mut summary = self.0.summary.lock();
         let state = self.0.reader.state();
         let Some((serial, origin)) = origin(&state, settings) else {
             return;
@@ -242,11 +239,7 @@ impl Primary {
     /// Counts a rejection, and logs it unless another one was logged recently.
     fn record_rejection(&self, message: std::fmt::Arguments<'_>) {
         self.count("refused");
-        let mut last_warning = self
-            .0
-            .last_warning
-            .lock()
-            .expect("no holder of this lock panics");
+        let mut last_warning = self.0.last_warning.lock();
         if last_warning.is_none_or(|then| clock::now() - then >= WARNING_INTERVAL) {
             *last_warning = Some(clock::now());
             tracing::warn!("{message}");

@@ -1,10 +1,11 @@
 //! State and commands that the tasks of a pool share.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot::{self, Sender};
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use tokio::time::Instant;
@@ -134,7 +135,7 @@ impl Shared {
 
     /// Locks the protocol state, ignoring poisoning. Hold the guard only briefly.
     pub(super) fn protocol(&self) -> MutexGuard<'_, Serf> {
-        self.serf.lock().unwrap_or_else(PoisonError::into_inner)
+        self.serf.lock()
     }
 
     /// Sends an input to the protocol through the driver, unless the pool has stopped. Waits while

@@ -36,15 +36,13 @@ impl ProcessGroup {
     /// Returns whether the terminal has stopped a process of the group. Only a parent is notified
     /// of that, so this reads `/proc`, and returns `false` without it.
     pub(super) fn waits_for_terminal(self) -> bool {
-        let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        processes.any(|process| {
-            let stat = std::fs::read_to_string(process.path().join("stat")).unwrap_or_default();
-            // proc_pid_stat(5): the state and the group are the first and third fields after the
-            // name. The last field is the signal, or 0 if the kernel does not report it.
-            let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-            let fields: Vec<_> = fields.split_whitespace().collect();
-            matches!(fields[..], ["T", _, group, .., signal]
-                if group.parse() == Ok(self.0.as_raw()) && signal.parse() != Ok(Signal::SIGSTOP as i32))
+        let processes = procfs::process::all_processes().into_iter().flatten();
+        let mut stats = processes.flat_map(|process| process?.stat());
+        // The exit code of a stopped process is its signal, or 0 if the kernel does not report it.
+        stats.any(|stat| {
+            stat.state == 'T'
+                && stat.pgrp == self.0.as_raw()
+                && stat.exit_code != Some(Signal::SIGSTOP as i32)
         })
     }
 

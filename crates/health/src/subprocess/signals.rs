@@ -107,9 +107,11 @@ pub(super) fn suspend() {
 
 /// Returns the ignored signals, with signal 1 in the lowest bit. `sigaction` would need unsafe code.
 fn ignored_mask() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status
-        .lines()
-        .find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u64::from_str_radix(mask.trim(), 16).ok()
+    Some(
+        procfs::process::Process::myself()
+            .ok()?
+            .status()
+            .ok()?
+            .sigign,
+    )
 }

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use std::io::Read as _;
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -45,7 +45,7 @@ impl LocalHostnames {
     /// Returns whether `name`, which must be in lower case, belongs to this machine.
     pub(crate) fn contains(&self, name: &str) -> bool {
         let now = clock::now();
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let (_, names) = match &mut *cache {
             Some(known) if now - known.0 < CACHE_TTL => known,
             old => old.insert((now, self.load())),

@@ -1,5 +1,4 @@
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use herald_base::metrics::Metrics;
@@ -29,14 +28,14 @@ impl FakePool {
     }
 
     fn set_members(&self, members: &[Member]) {
-        *self.0.lock().unwrap() = members.into();
+        *self.0.lock() = members.into();
         self.1.send_modify(|changes| *changes += 1);
     }
 }
 
 impl MemberSource for FakePool {
     fn members(&self) -> Arc<[Member]> {
-        Arc::clone(&self.0.lock().unwrap())
+        Arc::clone(&self.0.lock())
     }
     fn members_changed(&self) -> watch::Receiver<u64> {
         self.1.subscribe()

@@ -13,7 +13,8 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::lock;
 use crate::types::{LogId, Vote, VoteRequest};

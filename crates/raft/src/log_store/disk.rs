@@ -8,9 +8,9 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use parking_lot::RwLock;
 use redb::{
     Builder, Database, ReadTransaction, ReadableDatabase, ReadableTable, Table, TableDefinition,
 };
@@ -135,7 +135,7 @@ impl Disk {
 
     /// Runs `work` on the database, unless it is closed.
     fn with<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.read();
         let database = open.as_ref().and_then(|open| open.database.as_ref());
         work(database.ok_or_else(closed_error)?).map_err(|error| with_path(&self.path, &error))
     }
@@ -171,14 +171,14 @@ impl Disk {
     }
 
     fn replace_database(&self, database: Option<Database>) -> io::Result<Option<Database>> {
-        let open = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let open = &mut *self.open.write();
         let open = open.as_mut().ok_or_else(closed_error)?;
         Ok(std::mem::replace(&mut open.database, database))
     }
 
     /// Closes the file and releases its lock, so that it can be reopened.
     pub(super) fn close(&self) {
-        let open = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let open = &mut *self.open.write();
         *open = None;
     }
 }

@@ -12,10 +12,11 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
 use herald_base::clock;
@@ -341,7 +342,7 @@ impl Shared {
                 return state.should_close(now);
             }
             let next = state.shutdown_deadline.map_or(until, |at| at.min(until));
-            state = self.wait(state, Some(next - now));
+            self.wait(&mut state, Some(next - now));
         }
     }
 
@@ -374,13 +375,11 @@ impl Shared {
     }
 
     /// Releases the lock until there is work, or `limit` has passed.
-    fn wait<'a>(&self, state: Guard<'a>, limit: Option<Duration>) -> Guard<'a> {
-        let Some(limit) = limit else {
-            let waited = self.work_available.wait(state);
-            return waited.unwrap_or_else(PoisonError::into_inner);
-        };
-        let waited = self.work_available.wait_timeout(state, limit);
-        waited.unwrap_or_else(PoisonError::into_inner).0
+    fn wait(&self, state: &mut Guard<'_>, limit: Option<Duration>) {
+        match limit {
+            Some(limit) => _ = self.work_available.wait_for(state, limit),
+            None => self.work_available.wait(state),
+        }
     }
 
     fn finish_batch(&self, more: bool) {

@@ -1,10 +1,11 @@
 //! A follower's requests to the leader, and those of a server without a cluster to other servers.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};

@@ -1,9 +1,10 @@
 //! The peer of an accepted inbound connection.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use herald_base::clock;

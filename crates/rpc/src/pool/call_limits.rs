@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 /// One semaphore per server, each with the same number of permits.
@@ -25,7 +26,7 @@ impl CallLimits {
     /// Returns the semaphore for `server`.
     pub(super) fn for_server(&self, server: SocketAddr) -> Arc<Semaphore> {
         let servers = self.servers.lock();
-        let mut servers = servers.unwrap_or_else(PoisonError::into_inner);
+        let mut servers = servers;
         if let Some(permits) = servers.get(&server) {
             return Arc::clone(permits);
         }

@@ -2,9 +2,8 @@
 //!
 //! **Invariant**: no task is woken and no external code is called while the state is locked.
 
-use std::sync::{Mutex, PoisonError};
-
 use super::state::MuxState;
+use parking_lot::Mutex;
 
 /// The state of a mux, behind a lock that is only held briefly.
 #[derive(derive_more::Debug)]
@@ -19,7 +18,7 @@ impl Shared {
     /// Runs `act` on the locked state, then unlocks it and wakes the affected tasks.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut MuxState) -> T) -> T {
         let (result, wakes) = {
-            let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.0.lock();
             let result = act(&mut state);
             (result, state.take_wakes())
         };

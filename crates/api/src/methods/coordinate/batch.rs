@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
 use tokio::sync::Notify;
@@ -200,7 +201,7 @@ impl PendingCoordinates {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Coordinate>> {
-        self.newest.lock().expect("the lock is not poisoned")
+        self.newest.lock()
     }
 }
 

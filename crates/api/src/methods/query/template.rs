@@ -1,7 +1,8 @@
 //! Prepared query templates: substitutes the requested name into a definition's strings.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use herald_types::{Pattern, PatternError};
 
@@ -38,7 +39,7 @@ pub(super) struct PatternCache(Mutex<HashMap<String, Pattern>>);
 
 impl PatternCache {
     fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
-        let cache = || self.0.lock().expect("the lock is not poisoned");
+        let cache = || self.0.lock();
         if let Some(pattern) = cache().get(expression) {
             return Ok(pattern.clone());
         }

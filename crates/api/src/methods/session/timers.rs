@@ -4,10 +4,11 @@
 //! clock, and each new leader restarts them at their full length.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
@@ -57,7 +58,7 @@ pub(super) fn lock_delay_timer(row: &Row<Duration>) -> Timer {
 /// Runs `work` on the timers of the current term. For use on the leader.
 pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
     let timers = server.unreplicated::<Mutex<Timers>>();
-    let mut timers: MutexGuard<'_, Timers> = timers.lock().expect("the lock is not poisoned");
+    let mut timers: MutexGuard<'_, Timers> = timers.lock();
     let term = server.raft.status().term;
     if timers.term != term {
         // Another server may have been the leader in between, and accepted renewals.

@@ -4,9 +4,9 @@ mod heartbeats;
 mod remote;
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use herald_base::clock;
@@ -38,9 +38,9 @@ struct FakeServers {
 impl FakeServers {
     fn set(&self, name: &str, port: Option<u16>) {
         let name: ServiceName = name.parse().unwrap();
-        let mut index = self.index.lock().unwrap();
+        let mut index = self.index.lock();
         *index += 1;
-        let mut ports = self.ports.lock().unwrap();
+        let mut ports = self.ports.lock();
         match port {
             Some(port) => drop(ports.insert(name, (port, Index(*index)))),
             None => drop(ports.remove(&name)),
@@ -49,8 +49,8 @@ impl FakeServers {
     }
 
     fn current_update(&self, key: &ViewKey) -> ViewUpdate {
-        let last = Index(self.index.lock().unwrap().max(1));
-        let ports = self.ports.lock().unwrap();
+        let last = Index(self.index.lock().max(1));
+        let ports = self.ports.lock();
         let content = match key {
             ViewKey::Service(name) => ports.get(name).map(|(port, index)| {
                 (
@@ -442,7 +442,7 @@ async fn index_reset_is_eventually_accepted() {
         world.servers.set("web", Some(port));
     }
     world.fetch("web").await.unwrap();
-    *world.servers.index.lock().unwrap() = 1;
+    *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     advance(SECOND * 130).await;
     assert_eq!(world.port("web"), Some(7));
@@ -459,7 +459,7 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     }
     world.fetch("web").await.unwrap();
     world.servers.partitioned.store(true, Ordering::Relaxed);
-    *world.servers.index.lock().unwrap() = 1;
+    *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     for _ in 0..100 {
         advance(SECOND * 5).await;
@@ -474,7 +474,7 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     assert!(watches > 100, "the watcher keeps reading: {watches}");
     // Nor is their claim accepted that the service is gone; they may never have heard of it.
     world.servers.set("web", None);
-    *world.servers.index.lock().unwrap() = 3;
+    *world.servers.index.lock() = 3;
     advance(SECOND * 60).await;
     assert_eq!(world.port("web"), Some(99));
     // They have a leader again, whose indexes were reset.

@@ -16,10 +16,11 @@ mod remote_state;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::Mutex;
 use smart_default::SmartDefault;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -303,11 +304,7 @@ impl Datacenters {
     /// Updates the list and publishes it. An unchanged list is not published, because workers would
     /// drop their caches.
     fn update(&self, change: impl FnOnce(&mut DatacenterList)) {
-        let _guard = self
-            .0
-            .update_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.update_lock.lock();
         let before = self.0.list.load_full();
         let mut list = DatacenterList::clone(&before);
         change(&mut list);

@@ -3,10 +3,10 @@
 
 use std::convert::Infallible;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -119,19 +119,13 @@ impl RejectionLog {
 
     fn should_log_rejection(&self, id: &str) -> bool {
         let now = clock::now().saturating_duration_since(self.created_at);
-        let mut throttle = self
-            .rejections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut throttle = self.rejections.lock();
         throttle.should_log(now, id)
     }
 
     fn should_log_unknown_field(&self, id: &str, field: &str) -> bool {
         let now = clock::now().saturating_duration_since(self.created_at);
-        let mut unknown = self
-            .unknown_fields
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut unknown = self.unknown_fields.lock();
         unknown.should_log(now, &format!("{field} {id}"))
     }
 }

@@ -1,13 +1,14 @@
 //! Runs openraft's storage test suite on both backends, with a minimal state machine.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt};
 use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
+use parking_lot::Mutex;
 
 use super::{LogStore, Peer, ServerId, Tasks, TempDir, Types};
 use crate::types::ApplyResult;
@@ -43,7 +44,7 @@ impl RaftSnapshotBuilder<Types> for MinimalStateMachine {
             last_log_id: self.applied,
             last_membership: self.servers.clone(),
         };
-        *self.snapshot.lock().unwrap() = Some(meta.clone());
+        *self.snapshot.lock() = Some(meta.clone());
         Ok(SnapshotOf::<Types, ()> { meta, snapshot: () })
     }
 }
@@ -82,12 +83,12 @@ impl RaftStateMachine<Types> for MinimalStateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, (): ()) -> io::Result<()> {
         self.applied = meta.last_log_id;
         self.servers = meta.last_membership.clone();
-        *self.snapshot.lock().unwrap() = Some(meta.clone());
+        *self.snapshot.lock() = Some(meta.clone());
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, ()>>> {
-        let meta = self.snapshot.lock().unwrap().clone();
+        let meta = self.snapshot.lock().clone();
         Ok(meta.map(|meta| SnapshotOf::<Types, ()> { meta, snapshot: () }))
     }
 }

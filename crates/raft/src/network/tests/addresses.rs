@@ -47,7 +47,7 @@ async fn gossip_address_is_used_after_proof_of_identity() {
     let mut network = network_with_hint(&fixture, fixture.address);
     // The peer could be relaying the proof of the real server, which has another address.
     assert!(!gets_vote(&mut network, unused_address().await).await);
-    *fixture.node.peer.lock().unwrap() = follower(fixture.address);
+    *fixture.node.peer.lock() = follower(fixture.address);
     assert!(gets_vote(&mut network, unused_address().await).await);
 }
 

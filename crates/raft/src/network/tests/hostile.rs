@@ -70,7 +70,7 @@ async fn wrong_server_at_an_address_is_detected() {
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert!(appended.unwrap_err().to_string().contains("this is server"));
     fixture.wait_for_rejection(RejectReason::Target).await;
-    assert!(fixture.node.appended.lock().unwrap().is_empty());
+    assert!(fixture.node.appended.lock().is_empty());
 }
 
 #[tokio::test]
@@ -153,10 +153,7 @@ async fn disconnect_during_a_snapshot_leaves_nothing_behind() {
         .full_snapshot(vote(1), snapshot, never, option())
         .await
         .unwrap();
-    assert_eq!(
-        fixture.node.installed.lock().unwrap().take().unwrap(),
-        b"whole"
-    );
+    assert_eq!(fixture.node.installed.lock().take().unwrap(), b"whole");
 }
 
 #[tokio::test]
@@ -169,7 +166,7 @@ async fn request_must_match_the_connection_purpose() {
     send_handshake(&mut connection, &bytes).await;
     wait_for_close(&mut connection).await;
     assert_eq!(fixture.metrics.violations.get(), 1);
-    assert!(fixture.node.appended.lock().unwrap().is_empty());
+    assert!(fixture.node.appended.lock().is_empty());
 }
 
 #[tokio::test]
@@ -184,7 +181,7 @@ async fn non_contiguous_entries_are_rejected() {
     send_handshake(&mut connection, &bytes).await;
     wait_for_close(&mut connection).await;
     assert_eq!(fixture.metrics.violations.get(), 1);
-    assert!(fixture.node.appended.lock().unwrap().is_empty());
+    assert!(fixture.node.appended.lock().is_empty());
 }
 
 #[tokio::test]
@@ -214,7 +211,7 @@ async fn handshake_alone_does_not_join_a_cluster() {
     message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
     connection.write_all(&bytes).await.unwrap();
     wait_for_close(&mut connection).await;
-    assert_eq!(*fixture.node.appended.lock().unwrap(), [1]);
+    assert_eq!(*fixture.node.appended.lock(), [1]);
 }
 
 #[tokio::test]
@@ -290,7 +287,7 @@ async fn made_up_ids_cannot_use_members_connection_limits() {
     let crowd = fill_connection_limit(&fixture).await;
     assert!(crowd.len() <= 32, "{}", crowd.len());
     fixture.wait_for_rejection(RejectReason::Crowded).await;
-    *fixture.node.is_member.lock().unwrap() = true;
+    *fixture.node.is_member.lock() = true;
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
@@ -353,7 +350,7 @@ async fn silence_after_the_handshake_times_out() {
 async fn idle_non_member_is_disconnected_but_a_member_is_not() {
     for is_member in [false, true] {
         let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-        *fixture.node.is_member.lock().unwrap() = is_member;
+        *fixture.node.is_member.lock() = is_member;
         let mut connection = connect_in_memory(&fixture, Purpose::Log).await;
         let mut bytes = Vec::new();
         let (number, body) = (1, message::Request::Append(heartbeat()));

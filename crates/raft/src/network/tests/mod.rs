@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,6 +20,7 @@ use openraft::raft::{
 };
 use openraft::testing::{blank_ent, log_id};
 use openraft::{EntryPayload, Membership, RaftNetworkFactory as _, Snapshot};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -97,14 +98,14 @@ impl PeerService for MockNode {
         request: AppendEntriesRequest<Types>,
     ) -> Result<AppendEntriesResponse<Types>, NodeFailure> {
         if let Some(first) = request.entries.first() {
-            self.appended.lock().unwrap().push(first.log_id.index);
+            self.appended.lock().push(first.log_id.index);
             self.appends_started.send_modify(|count| *count += 1);
             let mut open = self.unblocked.subscribe();
             drop(open.wait_for(|open| *open).await);
         }
         Ok(match request.prev_log_id.map(|id| id.index) {
             Some(666) => AppendEntriesResponse::Conflict,
-            Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher_term.lock().unwrap())),
+            Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher_term.lock())),
             _ => AppendEntriesResponse::Success,
         })
     }
@@ -133,7 +134,7 @@ impl PeerService for MockNode {
     ) -> Result<SnapshotResponse<Types>, NodeFailure> {
         let mut bytes = Vec::new();
         image.open().unwrap().read_to_end(&mut bytes).unwrap();
-        *self.installed.lock().unwrap() = Some(bytes);
+        *self.installed.lock() = Some(bytes);
         Ok(SnapshotResponse::new(vote))
     }
 
@@ -167,31 +168,31 @@ impl PeerService for MockNode {
     }
 
     fn cluster_id(&self) -> Option<u128> {
-        *self.cluster.lock().unwrap()
+        *self.cluster.lock()
     }
 
     async fn join_cluster(&self, cluster: u128) -> Result<(), NodeFailure> {
-        self.cluster.lock().unwrap().get_or_insert(cluster);
+        self.cluster.lock().get_or_insert(cluster);
         Ok(())
     }
 
     fn is_initialized(&self) -> bool {
-        self.cluster_id().is_some() || !self.appended.lock().unwrap().is_empty()
+        self.cluster_id().is_some() || !self.appended.lock().is_empty()
     }
 
     fn server_info(&self) -> ServerInfo {
         ServerInfo {
-            peer: self.peer.lock().unwrap().clone(),
+            peer: self.peer.lock().clone(),
             leaving: false,
         }
     }
 
     fn log_position(&self) -> LogPosition {
-        *self.position.lock().unwrap()
+        *self.position.lock()
     }
 
     fn is_member(&self, _: IpAddr) -> bool {
-        *self.is_member.lock().unwrap()
+        *self.is_member.lock()
     }
 }
 
@@ -436,7 +437,7 @@ async fn appends_are_pipelined_in_order() {
         () = all => unreachable!("it does not end"),
     };
     assert_eq!(last, (1..=100).collect::<Vec<_>>());
-    assert_eq!(*fixture.node.appended.lock().unwrap(), last);
+    assert_eq!(*fixture.node.appended.lock(), last);
 }
 
 #[tokio::test]
@@ -508,7 +509,7 @@ async fn snapshot_arrives_intact() {
         .full_snapshot(vote(1), snapshot, never, option())
         .await;
     assert_eq!(sent.unwrap().vote, vote(1));
-    assert!(fixture.node.installed.lock().unwrap().take() == Some(bytes));
+    assert!(fixture.node.installed.lock().take() == Some(bytes));
 }
 
 #[tokio::test]
@@ -525,14 +526,14 @@ async fn snapshot_transfer_can_be_cancelled() {
         .full_snapshot(vote(1), snapshot(), now, option())
         .await;
     assert!(cancelled.unwrap_err().to_string().contains("enough"));
-    assert!(fixture.node.installed.lock().unwrap().is_none());
+    assert!(fixture.node.installed.lock().is_none());
     // The next transfer starts from the beginning.
     let never = std::future::pending();
     client
         .full_snapshot(vote(1), snapshot(), never, option())
         .await
         .unwrap();
-    assert!(fixture.node.installed.lock().unwrap().is_some());
+    assert!(fixture.node.installed.lock().is_some());
 }
 
 #[tokio::test]

@@ -120,7 +120,7 @@ async fn client_certificate_cannot_use_raft() {
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert!(appended.is_err());
-    assert!(fixture.node.appended.lock().unwrap().is_empty());
+    assert!(fixture.node.appended.lock().is_empty());
     assert!(
         fixture
             .network

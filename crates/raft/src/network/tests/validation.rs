@@ -43,8 +43,8 @@ async fn assert_rejected(purpose: Purpose, requests: Vec<Request>) {
         let counted = tokio::time::timeout(Duration::from_secs(20), counted).await;
         assert!(counted.is_ok(), "{text}");
     }
-    assert!(fixture.node.appended.lock().unwrap().is_empty());
-    assert!(fixture.node.installed.lock().unwrap().is_none());
+    assert!(fixture.node.appended.lock().is_empty());
+    assert!(fixture.node.installed.lock().is_none());
 }
 
 fn append_with(change: impl FnOnce(&mut Entries)) -> Request {
@@ -158,7 +158,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
 #[tokio::test]
 async fn server_with_a_log_rejects_a_leader_far_ahead() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-    *fixture.node.position.lock().unwrap() = LogPosition { term: 1, index: 1 };
+    *fixture.node.position.lock() = LogPosition { term: 1, index: 1 };
     let term = 2 + (1 << 32);
     let request = append_with(|request| {
         request.vote = VoteOf::<Types>::new_committed(term, LEADER);
@@ -174,12 +174,12 @@ async fn server_with_a_log_rejects_a_leader_far_ahead() {
 async fn response_with_an_implausible_term_is_rejected() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
-    *fixture.node.higher_term.lock().unwrap() = (1 << 32) + 1;
+    *fixture.node.higher_term.lock() = (1 << 32) + 1;
     let higher = entries(778..=778, 0);
     let response = client.append_entries(higher.clone(), option()).await;
     let accepted = AppendEntriesResponse::HigherVote(vote((1 << 32) + 1));
     assert_eq!(response.unwrap(), accepted);
-    *fixture.node.higher_term.lock().unwrap() = u64::MAX;
+    *fixture.node.higher_term.lock() = u64::MAX;
     assert!(client.append_entries(higher, option()).await.is_err());
     assert_eq!(fixture.metrics.violations.get(), 1);
 }
@@ -197,7 +197,7 @@ async fn server_far_behind_can_catch_up() {
         (LogPosition::default(), term, 1 << 40),
     ] {
         let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-        *fixture.node.position.lock().unwrap() = newest;
+        *fixture.node.position.lock() = newest;
         let request = append_with(|request| {
             request.vote = VoteOf::<Types>::new_committed(term, LEADER);
             request.prev_log_id = Some(log_id::<Types>(term, LEADER, index));
@@ -327,7 +327,7 @@ async fn sender_respects_the_item_limits() {
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
-    assert_eq!(*fixture.node.appended.lock().unwrap(), [1, 4_097, 8_193]);
+    assert_eq!(*fixture.node.appended.lock(), [1, 4_097, 8_193]);
     let ask = fixture.network.peer_client();
     let commands = vec![command(1); 1_300];
     let outcomes = ask.propose(FOLLOWER, fixture.address, commands).await;
