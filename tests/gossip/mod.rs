@@ -16,9 +16,9 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_gossip::admission::{Admission, AdmitAll};
 use herald_gossip::keyring::Keyring;
-use herald_gossip::pool::{GossipPoolConfig, Pool, Scope, StartError};
+use herald_gossip::pool::{GossipPoolConfig, Pool, StartError};
 use herald_gossip::serf::{self, LocalNode, Tags};
-use herald_gossip::{swim, wire};
+use herald_gossip::swim;
 use herald_types::MemberStatus;
 
 use crate::support::eventually;
@@ -41,8 +41,6 @@ pub(crate) fn setup(name: &str, last: u8) -> Setup {
     let bind = SocketAddr::from(([127, 0, 21, last], 0));
     Setup {
         config: GossipPoolConfig {
-            scope: Scope::Lan,
-            bind,
             own: LocalNode {
                 name: name.into(),
                 address: bind,
@@ -64,18 +62,7 @@ pub(crate) fn setup(name: &str, last: u8) -> Setup {
                 leave_propagate_delay: Duration::from_millis(100),
                 ..serf::SerfConfig::default()
             },
-            wire: wire::WireSettings {
-                label: Arc::from([]),
-                compress: true,
-                verify_incoming: true,
-                verify_outgoing: true,
-            },
-            keyring: None,
-            keyring_file: None,
-            snapshot: None,
-            rejoin_after_leave: false,
-            allowed_networks: Vec::new(),
-            max_streams: 128,
+            ..GossipPoolConfig::lan(name, bind)
         },
         admission: Arc::new(AdmitAll),
     }

@@ -25,3 +25,8 @@ pub mod swim;
 pub mod tags;
 pub mod transport;
 pub mod wire;
+
+// What a pool takes and returns, so that a program needs only this crate.
+pub use herald_base::metrics::Metrics;
+pub use herald_base::task::Tasks;
+pub use herald_types::{Member, MemberStatus, Network};

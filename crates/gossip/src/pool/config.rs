@@ -56,6 +56,36 @@ pub struct GossipPoolConfig {
     pub max_streams: usize,
 }
 
+impl GossipPoolConfig {
+    /// Returns Consul's LAN timing for a member without tags, encryption or files. `address` is both
+    /// bound and advertised, so it must be one that the other members can reach.
+    pub fn lan(name: &str, address: SocketAddr) -> Self {
+        Self {
+            scope: Scope::Lan,
+            bind: address,
+            own: LocalNode {
+                name: name.into(),
+                address,
+                tags: serf::Tags::new(),
+            },
+            swim: swim::SwimConfig::lan(),
+            serf: serf::SerfConfig::default(),
+            wire: wire::WireSettings {
+                label: [].into(),
+                compress: true,
+                verify_incoming: true,
+                verify_outgoing: true,
+            },
+            keyring: None,
+            keyring_file: None,
+            snapshot: None,
+            rejoin_after_leave: false,
+            allowed_networks: Vec::new(),
+            max_streams: 128,
+        }
+    }
+}
+
 /// Whether `ip` is in one of the `allowed` networks. An empty list allows every address.
 pub(super) fn is_allowed(allowed: &[Network], ip: IpAddr) -> bool {
     allowed.is_empty() || allowed.iter().any(|network| network.contains(ip))
