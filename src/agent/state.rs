@@ -80,36 +80,8 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
-    let api_config = config.api.clone();
     let Some(server) = server else {
-        let freshness = Arc::new(dns::Freshness::new());
-        let tasks = &layers.middle;
-        let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
-        let upstream = views.map_or(dns::Upstream::Absent, |views| {
-            dns::Upstream::Servers(
-                views,
-                Arc::new(api.clone()),
-                dns::PreparedQueryLimiter::default(),
-            )
-        });
-        let memory = (reader.clone(), Arc::clone(&freshness));
-        let datacenters = dns::Datacenters::default();
-        datacenters.attach(&api, reader.clone(), metrics, tasks);
-        let dns = dns_setup::start(
-            config,
-            memory,
-            (upstream, datacenters),
-            metrics,
-            &layers.front,
-        )
-        .await?;
-        return Ok(StateHandles {
-            api,
-            reader,
-            raft: None,
-            freshness,
-            dns,
-        });
+        return open_client(config, membership, metrics, layers).await;
     };
     let peers = servers::peers(&membership.lan);
     let (writer, reader) = (server.writer, server.reader);
@@ -121,7 +93,7 @@ pub(super) async fn open(
         &layers.middle,
     );
     let others = client::other_servers(config, &membership.lan, metrics, &layers.middle);
-    let api = Api::new(api_config, reader.clone(), raft.clone())
+    let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
         .with_gossip(Some(membership.clone()))
         .with_peers(others)
         .with_wan(&config.rpc_pool, metrics, &layers.middle);
@@ -158,6 +130,43 @@ pub(super) async fn open(
         raft: Some(raft),
         freshness: server.freshness,
         dns: server.dns,
+    })
+}
+
+/// Opens a client agent's connection to the servers, and starts DNS.
+async fn open_client(
+    config: &Config,
+    membership: &Membership,
+    metrics: &Metrics,
+    layers: &Layers,
+) -> Result<StateHandles, StartError> {
+    let freshness = Arc::new(dns::Freshness::new());
+    let tasks = &layers.middle;
+    let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
+    let upstream = views.map_or(dns::Upstream::Absent, |views| {
+        dns::Upstream::Servers(
+            views,
+            Arc::new(api.clone()),
+            dns::PreparedQueryLimiter::default(),
+        )
+    });
+    let memory = (reader.clone(), Arc::clone(&freshness));
+    let datacenters = dns::Datacenters::default();
+    datacenters.attach(&api, reader.clone(), metrics, tasks);
+    let dns = dns_setup::start(
+        config,
+        memory,
+        (upstream, datacenters),
+        metrics,
+        &layers.front,
+    )
+    .await?;
+    Ok(StateHandles {
+        api,
+        reader,
+        raft: None,
+        freshness,
+        dns,
     })
 }
 

@@ -52,13 +52,13 @@ pub(super) fn format_pairs(map: &BTreeMap<String, String>, separator: &str) -> S
 }
 
 fn escape_except<'a>(text: &'a str, preserved: &[char]) -> Cow<'a, str> {
-    let escapes = |ch: char| is_terminal_control(ch) && !preserved.contains(&ch);
-    if !text.contains(escapes) {
+    let needs_escape = |ch: char| is_terminal_control(ch) && !preserved.contains(&ch);
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
     let mut escaped = String::with_capacity(text.len() + 16);
     for ch in text.chars() {
-        if escapes(ch) {
+        if needs_escape(ch) {
             escaped.extend(ch.escape_default());
         } else {
             escaped.push(ch);

@@ -312,6 +312,7 @@ async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
 }
 
 #[tokio::test]
+#[ignore = "needs script of util-linux"]
 async fn a_program_gets_the_terminal_behind_a_wrapper_that_never_stops() {
     let agent = TestAgent::start_registered().await;
     let line = format!("{LOCK} 'exec timeout --foreground 600 sh -c \"$SCRIPT\"'; true");

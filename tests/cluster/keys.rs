@@ -76,12 +76,8 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
         })
         .await;
         if agent.name == follower.name {
-            send(
-                at,
-                &format!("PUT session/destroy/{}", &next[next.len() - 36..]),
-                "",
-            )
-            .await;
+            let session = &next[next.len() - 36..];
+            send(at, &format!("PUT session/destroy/{session}"), "").await;
         }
     }
     // The last session is invalidated when its agent dies.

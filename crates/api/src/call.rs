@@ -134,6 +134,10 @@ impl Api {
 
     /// Executes a read. With `context.index`, blocks until the result's index is higher or the wait
     /// times out.
+    ///
+    /// # Errors
+    /// The request is invalid or denied, the state check fails, or no server can answer with the
+    /// requested consistency.
     pub fn read<'a, M: Read>(
         &'a self,
         context: &'a RequestContext,
@@ -209,6 +213,10 @@ impl Api {
 
     /// Executes a write. A forwarded write is authorized by the server, because the required
     /// permissions depend on the state.
+    ///
+    /// # Errors
+    /// The write is denied or rejected, or it cannot be forwarded or committed. After a timeout or
+    /// a lost reply, it may still have been applied.
     pub async fn write<M: Write>(
         &self,
         context: &RequestContext,
@@ -232,6 +240,9 @@ impl Api {
 
     /// Executes a lookup, which a server answers from its own knowledge. Only the context's token
     /// and datacenter are used.
+    ///
+    /// # Errors
+    /// The lookup is denied, cannot be routed or forwarded, or its reply cannot be decoded.
     pub async fn lookup<M: Lookup>(
         &self,
         context: &RequestContext,

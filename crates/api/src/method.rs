@@ -31,6 +31,9 @@ pub trait Read: Sized + Send + Sync + 'static {
     type Row<'a>: Row + Decode<'a> + 'a;
 
     /// Validates a request.
+    ///
+    /// # Errors
+    /// [`MethodError`] if the request is invalid.
     fn new(request: &Self::Request<'_>) -> Result<Self, MethodError>;
 
     /// Returns the permissions needed to get any response at all. See also [`Row::redact`].
@@ -43,6 +46,9 @@ pub trait Read: Sized + Send + Sync + 'static {
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
     /// Checks the read against a server's state, for example to reject a read of a missing row.
+    ///
+    /// # Errors
+    /// [`MethodError`] if the method rejects the read. The default accepts every read.
     fn check_state(&mut self, _: &State, _: &dyn TokenPermissions) -> Result<(), MethodError> {
         Ok(())
     }
@@ -93,6 +99,9 @@ pub trait Write: Sized + Send + Sync + 'static {
     type Reply: for<'a> Decode<'a> + Encode + Send;
 
     /// Validates an agent RPC request.
+    ///
+    /// # Errors
+    /// [`MethodError`] if the request is invalid.
     fn new(request: Self::Request<'_>) -> Result<Self, MethodError>;
 
     /// Encodes the request that a client agent forwards.

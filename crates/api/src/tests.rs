@@ -370,7 +370,7 @@ impl Api {
     }
 
     /// Returns a server's state reader, bypassing the authorizer.
-    pub fn reader(&self) -> &Reader {
+    pub(crate) fn reader(&self) -> &Reader {
         &self.server().unwrap().reader
     }
 }

@@ -96,12 +96,12 @@ impl Tasks {
         // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
         // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
-        let joiner = std::thread::Builder::new()
+        let spawned = std::thread::Builder::new()
             .name("herald-join".to_owned())
             .spawn(join);
         let finished = async {
             self.tracker.wait().await;
-            let wait = move || joiner.is_ok() && all_joined.recv_timeout(limit).unwrap_or(false);
+            let wait = move || spawned.is_ok() && all_joined.recv_timeout(limit).unwrap_or(false);
             tokio::task::spawn_blocking(wait).await.unwrap_or(false)
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)

@@ -18,6 +18,7 @@ const HTTPS_PORT: u16 = 443;
 pub struct Target {
     /// Host name or IP address; IPv6 without brackets.
     pub host: String,
+    /// Port number.
     pub port: u16,
 }
 
@@ -127,6 +128,9 @@ impl FromStr for HttpAddress {
 
 /// Opens a UDP socket connected to `peer`, so that it receives only that peer's datagrams and ICMP
 /// errors.
+///
+/// # Errors
+/// The socket cannot be bound or connected.
 pub async fn connect_udp(peer: SocketAddr) -> std::io::Result<UdpSocket> {
     let socket = match peer {
         SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,

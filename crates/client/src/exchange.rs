@@ -30,6 +30,10 @@ pub struct Body {
 
 /// Sends `request` and reads the response head. If `max_head_bytes` is `None`, hyper's default
 /// limit applies.
+///
+/// # Errors
+/// The connection failed, or the response head is invalid or too large. The peer may have received
+/// the request.
 pub async fn send(
     stream: Box<dyn IoStream>,
     request: Request<Full<Bytes>>,
@@ -49,6 +53,9 @@ pub async fn send(
 
 impl Body {
     /// Reads the next chunk, or returns `None` at the end of the body.
+    ///
+    /// # Errors
+    /// The connection failed or the body is malformed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         let frame = drive(self.frames.frame(), &mut self.connection).await;
         let frame = frame
@@ -58,6 +65,9 @@ impl Body {
     }
 
     /// Reads the whole body, up to `max_bytes`, and shuts the connection down.
+    ///
+    /// # Errors
+    /// The connection failed, or the body is malformed or exceeds `max_bytes`.
     pub async fn collect(mut self, max_bytes: usize) -> Result<Bytes, String> {
         let body = Limited::new(self.frames, max_bytes).collect();
         let body = drive(body, &mut self.connection).await;

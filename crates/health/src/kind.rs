@@ -381,6 +381,7 @@ impl CheckSettings {
 }
 
 impl HttpCheck {
+    /// Builds an HTTP check from its settings. The method defaults to `GET`.
     pub fn new(settings: CheckSettings) -> Self {
         let standard = METHODS
             .iter()

@@ -137,10 +137,10 @@ impl From<MethodError> for ApiError {
         match error {
             MethodError::NoPathToDatacenter
             | MethodError::Invalid(_)
-            | MethodError::Rejected(_) => Self::bad_request(text),
+            | MethodError::Rejected(_)
+            | MethodError::Query(QueryLookupError::TemplateById) => Self::bad_request(text),
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             MethodError::Query(QueryLookupError::NotFound) => Self::not_found(text),
-            MethodError::Query(QueryLookupError::TemplateById) => Self::bad_request(text),
             MethodError::EncodeLimit(error) => error.into(),
             MethodError::Full(_) | MethodError::TooMany(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)

@@ -117,6 +117,10 @@ impl RawService {
     }
 
     /// Validates the service and its checks.
+    ///
+    /// # Errors
+    /// [`DefinitionError`] if the name is missing, there are too many tags or checks, or the
+    /// service or a check is invalid.
     pub fn validate(self) -> Result<ServiceDefinition, DefinitionError> {
         if self.service.service.is_empty() {
             return Err(DefinitionError::ServiceName);
@@ -218,6 +222,9 @@ impl RawCheck {
     }
 
     /// Validates a standalone check.
+    ///
+    /// # Errors
+    /// [`DefinitionError`] if the name is missing or the check is invalid.
     pub fn validate(self) -> Result<CheckDefinition, DefinitionError> {
         if self.name.is_empty() {
             return Err(DefinitionError::CheckName);

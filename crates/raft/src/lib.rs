@@ -87,7 +87,7 @@ keys! {
         /// Directory for the log and snapshots. `None` keeps both in memory (`-dev`).
         directory: Option<PathBuf> = directory,
         /// Scales the timers of Raft. 1 to 5 all give a heartbeat of 100 ms and an election after
-        /// 400 to 800 ms. 6 to 10 stretch these times; 10 doubles them.
+        /// 600 to 800 ms. 6 to 10 stretch these times; 10 doubles them.
         multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
         /// When snapshots are taken, and how much of the log is retained.
         compaction: CompactionConfig => nested(),

@@ -6,8 +6,6 @@ use super::{is_control, pair, wait_within};
 
 /// Warnings that are expected whichever kind the peer is.
 const EXPECTED_WARNINGS: &[&str] = &[
-    // herald's catalog is in memory.
-    "State is not kept yet",
     // The states of the service's check.
     "Check is now critical",
     "Check is now warning",

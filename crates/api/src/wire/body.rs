@@ -109,6 +109,7 @@ impl NodeService<'_> {
     }
 
     /// Adds the passthrough fields, which herald stores only to return them.
+    #[must_use]
     pub fn with_passthrough(self, fields: &mut Fields<'_>) -> Self {
         Self {
             connect: fields.get("Connect"),

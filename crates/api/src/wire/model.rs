@@ -61,6 +61,9 @@ pub enum RegisterError {
 
 impl Node<'_> {
     /// Converts the row to a catalog node.
+    ///
+    /// # Errors
+    /// [`NameError`] if the node name is invalid.
     pub fn into_model(self) -> Result<types::Node, NameError> {
         let tagged = pairs(self.tagged_addresses);
         let tagged = tagged.map(|(label, text)| (label.into(), Address::from_text(&text)));
@@ -76,6 +79,9 @@ impl Node<'_> {
 
 impl NodeService<'_> {
     /// Converts the row to a catalog service. A missing ID defaults to the name.
+    ///
+    /// # Errors
+    /// [`NameError`] if the service name or ID is invalid.
     pub fn into_model(self) -> Result<Service, NameError> {
         // With `EnableTagOverride` the tags are always returned as a list, so this need not be
         // recorded.
@@ -136,6 +142,9 @@ impl HealthCheck<'_> {
 }
 
 /// Parses a request field in which the empty string means a missing value.
+///
+/// # Errors
+/// The text is not empty and does not parse as `T`.
 pub fn parse_non_empty<T: FromStr>(text: &str) -> Result<Option<T>, T::Err> {
     (!text.is_empty()).then(|| text.parse()).transpose()
 }

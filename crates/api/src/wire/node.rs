@@ -12,7 +12,6 @@ use super::{Map, NodeService, Text, record};
 
 record! {
     /// A node.
-    #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
     Node<'a> {
         "ID" id: Text<'a>,
         "Node" node: Text<'a>,

@@ -183,6 +183,9 @@ const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
 }
 
 /// Encodes a key at compile time, so that writing it is a single fixed-size copy.
+///
+/// # Panics
+/// If `key` has 32 bytes or more, or `BYTES` is not its length plus one.
 pub const fn key<const BYTES: usize>(key: &str) -> [u8; BYTES] {
     assert!(key.len() < 32, "key is too long for a fixstr");
     let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; BYTES];

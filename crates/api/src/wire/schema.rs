@@ -20,6 +20,9 @@ pub trait Schema {
 
 /// Adds the schema of a record and returns a reference to it. Each field has a key and a rule from
 /// [`super::json`].
+///
+/// # Panics
+/// If a field's rule has no schema.
 pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut Named) -> Json {
     let (mut properties, mut required) = (json!({}), Vec::new());
     for &(key, rule, describe) in fields {

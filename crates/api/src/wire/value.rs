@@ -56,6 +56,10 @@ impl<E: Into<DecodeErrorKind>> From<E> for DecodeError {
 }
 
 /// Checks the length of a list or map of `T` against the limits, and returns it.
+///
+/// # Errors
+/// The length exceeds the entry limit, or the reader's remaining budget if it has one. The budget
+/// is then unchanged.
 pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, DecodeErrorKind> {
     match &mut reader.entry_budget {
         None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries { count }),
@@ -91,16 +95,25 @@ pub fn encode(value: &impl Encode) -> Vec<u8> {
 }
 
 /// Decodes one value.
+///
+/// # Errors
+/// [`DecodeError`] if the data is malformed, does not match `T` or exceeds a limit.
 pub fn decode<'a, T: Decode<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
     T::read(&mut Reader::new(bytes))
 }
 
 /// Decodes a server's whole response.
+///
+/// # Errors
+/// [`DecodeError`] if the data is malformed, does not match `T` or exceeds a limit.
 pub fn decode_response<'a, T: Decode<'a>>(response: &'a [u8]) -> Result<T, DecodeError> {
     T::read(&mut response_reader(response))
 }
 
 /// Returns a reader positioned at a field of a server's response. A missing field reads as nil.
+///
+/// # Errors
+/// [`DecodeError`] if the response is not a map, or is malformed before the field.
 pub fn response_field<'a>(response: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
     let mut reader = response_reader(response);
     for _ in 0..reader.map()? {
@@ -114,6 +127,7 @@ pub fn response_field<'a>(response: &'a [u8], field: &str) -> Result<Reader<'a>,
 
 impl DecodeError {
     /// Attributes the error to `field`, unless it already names an inner one.
+    #[must_use]
     pub fn at(mut self, field: &'static str) -> Self {
         if self.field.is_empty() {
             self.field = field;
@@ -222,6 +236,9 @@ pub struct Encoded(pub Vec<u8>);
 
 impl Encoded {
     /// Decodes the value with the limits of a server's response.
+    ///
+    /// # Errors
+    /// [`DecodeError`] if the data is malformed, does not match `T` or exceeds a limit.
     pub fn decode<'a, T: Decode<'a>>(&'a self) -> Result<T, DecodeError> {
         decode_response(&self.0)
     }

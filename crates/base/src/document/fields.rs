@@ -99,6 +99,7 @@ impl Report {
 
 /// One value of a document, with its path for error messages.
 pub struct Field<'a> {
+    /// The value and its source location.
     pub node: Node,
     report: &'a Report,
     parent: &'a str,

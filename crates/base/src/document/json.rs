@@ -14,11 +14,17 @@ use super::tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 const MAX_VALUES: usize = 200_000;
 
 /// Parses the first value of a request body. Consul clients rely on trailing data being ignored.
+///
+/// # Errors
+/// The body does not start with valid JSON, or has too many values.
 pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
     parse(text, MAX_VALUES)
 }
 
 /// Parses the first value of `text`, without source locations. Fails beyond `max_values` values.
+///
+/// # Errors
+/// The text does not start with valid JSON, or has more than `max_values` values.
 pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
     let parser = Parser {
         values_max: max_values,
@@ -36,6 +42,9 @@ pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
 }
 
 /// Parses a whole file and records the line of each value.
+///
+/// # Errors
+/// The file is not valid JSON. The problem includes the line.
 pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
     let parser = Parser {
         source: Some(source.into()),

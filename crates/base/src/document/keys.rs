@@ -143,10 +143,13 @@ pub trait Keys: Sized + 'static {
 #[cfg(any(test, feature = "test-support"))]
 #[derive(Clone)]
 pub struct Description {
+    /// The names of the key, separated by `|`.
     pub names: &'static str,
+    /// The key's documentation.
     pub doc: String,
     /// The field's value, formatted with `Debug`.
     pub value: String,
+    /// Whether a reload applies a change of the key.
     pub reloads: bool,
 }
 
@@ -155,6 +158,7 @@ pub type Setter<T> = Box<dyn FnOnce(&mut T)>;
 
 /// A configuration from which the components are taking their keys.
 pub struct Source<'a, 'r> {
+    /// The fields that have not been taken yet.
     pub fields: &'a mut Fields<'r>,
     /// Whether the WAN pool is being read, which selects the second name of a `lan|wan` pair.
     pub is_wan: bool,
@@ -179,8 +183,11 @@ type Presenter<T> = Box<dyn FnOnce(&T, &mut Json)>;
 pub struct Key<T> {
     names: &'static str,
     reloads: bool,
+    /// Takes the key out of a configuration.
     pub reader: Reader<T>,
+    /// Copies the reloadable parts of the second value into the first.
     pub reload: fn(&mut T, &T),
+    /// Adds the value to the configuration that is shown.
     pub show: Presenter<T>,
     #[cfg(any(test, feature = "test-support"))]
     describe_part: fn(&T) -> Vec<Description>,
@@ -200,6 +207,7 @@ impl<T: 'static> Key<T> {
     }
 
     /// Makes the key reloadable.
+    #[must_use]
     pub fn reloads(mut self) -> Self
     where
         T: Clone,
@@ -209,6 +217,7 @@ impl<T: 'static> Key<T> {
     }
 
     /// Shows the value under `name`, which may be a path such as `Telemetry.MetricsPrefix`.
+    #[must_use]
     pub fn shown(self, name: &'static str) -> Self
     where
         T: Serialize,
@@ -217,6 +226,7 @@ impl<T: 'static> Key<T> {
     }
 
     /// Shows the value under `name`, converted by `present`.
+    #[must_use]
     pub fn shown_as(mut self, name: &'static str, present: fn(&T) -> Json) -> Self {
         self.show = Box::new(move |value, shown| {
             *name.split('.').fold(shown, |object, key| &mut object[key]) = present(value);

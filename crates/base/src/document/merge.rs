@@ -31,6 +31,7 @@ impl Entry {
 
 impl Node {
     /// Wraps this node in an object with the single member `key`.
+    #[must_use]
     pub fn nest_under(self, key: &str) -> Self {
         let location = self.location.clone();
         let value = Value::Object(vec![Entry::new(key.to_owned(), location.clone(), self)]);
@@ -38,6 +39,9 @@ impl Node {
     }
 
     /// Parses a JSON file, which must contain one object.
+    ///
+    /// # Errors
+    /// The file is not valid JSON, or its value is not an object.
     pub fn parse(source: &str, text: &str) -> Result<Self, Problem> {
         let mut node = json::parse_file(source, text)?;
         if !matches!(node.value, Value::Object(_)) {

@@ -1,5 +1,8 @@
 //! Checks that the generated reference documentation is up to date, or regenerates it.
 
+#![expect(clippy::missing_panics_doc, reason = "these are assertions for tests")]
+#![allow(clippy::unwrap_used, reason = "these are assertions for tests")]
+
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 

@@ -29,9 +29,11 @@ pub enum Shape {
     Unsupported,
     /// A scalar, described as in the reader's error message: "a whole number from 1 to 10".
     Scalar(String),
+    /// A list whose items have this shape.
     List(Box<Self>),
     /// An object with arbitrary keys.
     Map(Box<Self>),
+    /// An object with known keys, each with its own shape.
     Object(Vec<(&'static str, Self)>),
 }
 

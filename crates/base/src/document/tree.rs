@@ -61,27 +61,38 @@ impl fmt::Display for SourceLocation {
 /// A value and its source location.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
+    /// Where the value was written.
     pub location: SourceLocation,
+    /// The value itself.
     pub value: Value,
 }
 
 /// A JSON or HCL value. An object retains all its keys, in document order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Value {
+    /// `null`.
     #[default]
     Null,
+    /// `true` or `false`.
     Boolean(bool),
+    /// A number.
     Number(Number),
+    /// A string.
     Text(String),
+    /// A list of values.
     List(Vec<Node>),
+    /// The members of an object.
     Object(Vec<Entry>),
 }
 
 /// One member of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
+    /// The member's name.
     pub key: String,
+    /// Where the key was written.
     pub location: SourceLocation,
+    /// The member's value.
     pub node: Node,
     /// The location of an earlier occurrence of this key in the file, which this entry overrides.
     pub replaces: Option<SourceLocation>,

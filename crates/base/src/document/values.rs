@@ -94,6 +94,9 @@ pub fn domain(field: &mut Field<'_>) -> Option<String> {
 }
 
 /// Validates a DNS domain and returns it in lower case, without a trailing dot.
+///
+/// # Errors
+/// The domain is too long or has an invalid label.
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
@@ -117,6 +120,9 @@ pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
 }
 
 /// Parses the IP address of a name server, using `port` unless the string has one.
+///
+/// # Errors
+/// The text is not an IP address, is a wildcard address, has port 0 or names an interface.
 pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
     let bare = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
     match bare.or_else(|_| text.parse()) {
@@ -132,6 +138,9 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
 }
 
 /// Decodes the secret of a TSIG key. The error never includes the secret.
+///
+/// # Errors
+/// The secret is not base64, or has fewer than 16 bytes.
 pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     /// Half the output of SHA-256.
     const MIN_SECRET_BYTES: usize = 16;

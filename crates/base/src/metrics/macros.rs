@@ -52,6 +52,7 @@ pub struct Labelled<M, const N: usize> {
 }
 
 impl<M, const N: usize> Labelled<M, N> {
+    /// Wraps `family`, whose labels have these `names`.
     pub fn new(
         names: &'static [LabelStr; N],
         family: Family<[(LabelStr, LabelStr); N], M>,
@@ -76,6 +77,7 @@ pub fn set_count(gauge: &Gauge, count: impl TryInto<i64>) {
 pub struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
+    /// Increments `gauge` until the guard is dropped.
     pub fn new(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())

@@ -25,6 +25,9 @@ pub enum Trust {
 
 impl Trust {
     /// Builds a client configuration that presents `identity`, if given.
+    ///
+    /// # Errors
+    /// [`TlsError`] if rustls rejects the trusted CAs, the protocol versions or the identity.
     pub fn client_config(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
@@ -54,6 +57,9 @@ impl Trust {
 }
 
 /// Loads the system's trusted CAs. `SSL_CERT_FILE` and `SSL_CERT_DIR` override their location.
+///
+/// # Errors
+/// [`TlsError::NoAuthorities`] if no usable CA is found.
 pub fn system_roots() -> Result<RootCertStore, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut store = RootCertStore::empty();

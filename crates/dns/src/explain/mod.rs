@@ -188,14 +188,7 @@ impl Explainer {
             notes.push("records that cannot be encoded were omitted".to_owned());
         }
         notes.extend(staleness_note(&sources, &settings));
-        if settings.is_remote {
-            notes.push(format!(
-                "all of this was reported by the servers of {}",
-                settings.datacenter
-            ));
-        } else if !sources.catalog.is_complete() {
-            notes.push(PARTIAL_CATALOG_NOTE.to_owned());
-        }
+        notes.extend(origin_note(&sources, &settings));
         Explanation {
             name: question.dotted_name(),
             record_type: question.record_type.to_string(),
@@ -231,6 +224,17 @@ fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
         ),
         true => format!("the leader was last heard of {age:?} ago"),
     })
+}
+
+/// Returns a note if the data comes from another datacenter or from a partial catalog.
+fn origin_note(sources: &Sources, settings: &Settings) -> Option<String> {
+    if settings.is_remote {
+        return Some(format!(
+            "all of this was reported by the servers of {}",
+            settings.datacenter
+        ));
+    }
+    (!sources.catalog.is_complete()).then(|| PARTIAL_CATALOG_NOTE.to_owned())
 }
 
 /// Truncates `text` to [`MAX_CHARACTERS`] characters, since registered values can have any length.

@@ -140,6 +140,9 @@ fn redact_url(url: &str) -> String {
 
 impl HttpCheck {
     /// Checks for errors that would make every request fail.
+    ///
+    /// # Errors
+    /// No request can be built from the check, for example because its URL is invalid.
     pub fn validate(&self) -> Result<(), String> {
         CheckRequest::new(self)?.target().map(drop)
     }

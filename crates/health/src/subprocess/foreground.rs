@@ -35,7 +35,9 @@ const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The standard input of the child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StdinMode {
+    /// The null device.
     Null,
+    /// The standard input of this process.
     Inherited,
     /// A pipe: see [`ForegroundProcess::take_stdin`].
     Piped,

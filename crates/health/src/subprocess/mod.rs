@@ -165,6 +165,9 @@ impl Subprocess {
     ///
     /// # Errors
     /// Waiting for the process failed.
+    ///
+    /// # Panics
+    /// Never: the pipe is taken only on drop.
     pub async fn next_event(&mut self) -> Result<ProcessEvent, String> {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let pipe = self.pipe.as_mut().expect("only the drop takes the pipe");

@@ -370,7 +370,7 @@ impl Shared {
                 .into_iter()
                 .flatten()
                 .min();
-            state = self.wait(state, next.map(|at| at.saturating_duration_since(now)));
+            self.wait(&mut state, next.map(|at| at.saturating_duration_since(now)));
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! HERALD_HISTORY_SCHEDULES=200 HERALD_HISTORY_TOGETHER=8 HERALD_HISTORY_SEED=1 \
-//!     cargo test --lib -- --nocapture raft::tests::history
+//!     cargo test -p herald-raft -- --nocapture tests::history
 //! ```
 
 #[path = "../../../../tests/support/history.rs"]

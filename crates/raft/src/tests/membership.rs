@@ -94,13 +94,9 @@ async fn server_is_added_promoted_updated_and_removed() {
         .unwrap();
     eventually("it is gone", async || leader.status().servers.len() == 1).await;
     leader.write().await;
-    assert!(matches!(
-        leader
-            .raft
-            .change_membership(MembershipChange::Remove([leader.id()].into()))
-            .await,
-        Err(ChangeError::Failed(_))
-    ));
+    let remove_leader = MembershipChange::Remove([leader.id()].into());
+    let refused = leader.raft.change_membership(remove_leader).await;
+    assert!(matches!(refused, Err(ChangeError::Failed(_))));
     second.stop().await;
     cluster.stop().await;
 }

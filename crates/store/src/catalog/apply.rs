@@ -22,6 +22,10 @@ impl Catalog {
     }
 
     /// Applies one operation. Names that exist in `published` keep their slots.
+    ///
+    /// # Errors
+    /// `Rejected` if the operation is refused, which changes nothing. `Invariant` if the catalog is
+    /// inconsistent, in which case it may be partly changed.
     pub fn apply(
         &mut self,
         operation: Operation,

@@ -223,6 +223,7 @@ impl<'a> Overview<'a> {
 
     /// Adds the servers and the one-line headline. `failed` is the number of the datacenter's
     /// members that gossip reports as failed.
+    #[must_use]
     pub fn with_voters(mut self, servers: Vec<Voter>, failed: u64) -> Self {
         let leader = servers.iter().find(|server| server.is_leader);
         self.leader = leader.map(|it| it.name.clone()).unwrap_or_default();

@@ -24,6 +24,9 @@ impl Api {
     /// Lists the voters in a server's Raft configuration, ordered by name, with their status in
     /// this agent's `members`. Voters of a remote datacenter count as alive unless `members` says
     /// otherwise.
+    ///
+    /// # Errors
+    /// The lookup of the leader or of the voters failed.
     pub async fn voters(
         &self,
         context: &RequestContext,

@@ -377,6 +377,10 @@ impl CoordinateUpdate<'_> {
     }
 
     /// Validates the update. Returns the datacenter, if one is named, and the node's coordinate.
+    ///
+    /// # Errors
+    /// [`LocationError`] if the datacenter is invalid, the node or coordinate is missing or
+    /// invalid, or a segment is named.
     pub fn validate(self) -> Result<(Option<Datacenter>, NodeCoordinate), LocationError> {
         let datacenter =
             parse_non_empty(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;

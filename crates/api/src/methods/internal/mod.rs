@@ -37,7 +37,9 @@ const MAX_OPERATION_CHARS: usize = 64;
 /// Fails without sending anything if the event has no name or is too large.
 #[derive(Debug)]
 pub struct EventFire {
+    /// The event's name.
     pub name: String,
+    /// The encoded event.
     pub payload: Vec<u8>,
 }
 

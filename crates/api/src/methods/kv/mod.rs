@@ -190,6 +190,9 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
 
 /// Rejects a value that exceeds the limit. Terraform splits its state when the error contains
 /// `too large`.
+///
+/// # Errors
+/// [`MethodError::TooLarge`] if the value exceeds the limit.
 pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), MethodError> {
     let (bytes, limit) = (value.len(), limits.max_value_bytes);
     if bytes <= limit {

@@ -74,6 +74,10 @@ impl QueryInstances {
 impl Api {
     /// Executes a query and passes its result to `encoder`. A large result first waits for a permit
     /// from the limiter.
+    ///
+    /// # Errors
+    /// The query cannot be resolved, access is denied, the limiter refuses the work, or a read from
+    /// a server fails.
     pub async fn execute_query<T: Send + 'static>(
         &self,
         context: &RequestContext,

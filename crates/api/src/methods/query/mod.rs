@@ -49,6 +49,9 @@ pub struct Apply(Operation);
 
 impl Apply {
     /// Validates a new query, which must not have an ID.
+    ///
+    /// # Errors
+    /// The query has an ID or is invalid.
     pub fn create(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
         if !query.id.is_empty() {
             return Err(MethodError::invalid(
@@ -59,6 +62,9 @@ impl Apply {
     }
 
     /// Validates a query that replaces the one with the same ID.
+    ///
+    /// # Errors
+    /// The query is invalid.
     pub fn update(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
         Ok(Self(Operation::Update(validate(query)?)))
     }

@@ -124,46 +124,26 @@ async fn reads_for_a_peered_cluster_are_empty() {
         assert_eq!(reply.nodes.is_some(), found);
         assert!(reply.meta.index > 1, "the index is that of the service");
         let reply = fixture.call_ok("Catalog.ServiceNodes", &service).await;
-        assert_eq!(
-            from_msgpack::<ServiceNodesReply<'_>>(&reply)
-                .service_nodes
-                .is_some(),
-            found
-        );
+        let reply = from_msgpack::<ServiceNodesReply<'_>>(&reply);
+        assert_eq!(reply.service_nodes.is_some(), found);
         let reply = fixture.call_ok("Health.ServiceChecks", &service).await;
-        assert_eq!(
-            from_msgpack::<HealthChecksReply<'_>>(&reply)
-                .health_checks
-                .is_some(),
-            found
-        );
+        let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
+        assert_eq!(reply.health_checks.is_some(), found);
         let reply = fixture.call_ok("Health.ChecksInState", &state).await;
-        assert_eq!(
-            from_msgpack::<HealthChecksReply<'_>>(&reply)
-                .health_checks
-                .is_some(),
-            found
-        );
+        let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
+        assert_eq!(reply.health_checks.is_some(), found);
         let reply = fixture.call_ok("Health.NodeChecks", &node).await;
-        assert_eq!(
-            from_msgpack::<HealthChecksReply<'_>>(&reply)
-                .health_checks
-                .is_some(),
-            found
-        );
+        let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
+        assert_eq!(reply.health_checks.is_some(), found);
         let reply = fixture.call_ok("Catalog.NodeServiceList", &node).await;
         let reply = from_msgpack::<NodeServiceListReply<'_>>(&reply);
         assert_eq!(reply.node_services.node.is_some(), found);
         let reply = fixture.call_ok("Catalog.ListNodes", &datacenter).await;
-        assert_eq!(
-            from_msgpack::<NodesReply<'_>>(&reply).nodes.is_some(),
-            found
-        );
+        let reply = from_msgpack::<NodesReply<'_>>(&reply);
+        assert_eq!(reply.nodes.is_some(), found);
         let reply = fixture.call_ok("Internal.NodeDump", &datacenter).await;
-        assert_eq!(
-            from_msgpack::<NodeDumpReply<'_>>(&reply).dump.is_some(),
-            found
-        );
+        let reply = from_msgpack::<NodeDumpReply<'_>>(&reply);
+        assert_eq!(reply.dump.is_some(), found);
         let reply = fixture.call_ok("Catalog.ListServices", &datacenter).await;
         let services = from_msgpack::<ServicesReply<'_>>(&reply).services;
         assert_eq!(!services.unwrap().0.is_empty(), found);

@@ -11,6 +11,10 @@ use super::{DeregisterRequest, HealthCheck, Node, NodeService, RegisterRequest};
 
 impl RegisterRequest<'_> {
     /// Validates the request. Returns the datacenter, if one is named, and the registration.
+    ///
+    /// # Errors
+    /// [`RegisterError`] if the node name or a required address is missing, or the node, service,
+    /// datacenter or a check is invalid.
     pub fn validate(self) -> Result<(Option<Datacenter>, Registration), RegisterError> {
         if self.node.is_empty() {
             return Err(RegisterError::NoNode);
@@ -44,6 +48,9 @@ impl RegisterRequest<'_> {
 impl DeregisterRequest<'_> {
     /// Validates the request. Returns the datacenter, if one is named, and the deregistration. A
     /// service ID takes precedence over a check ID.
+    ///
+    /// # Errors
+    /// [`RegisterError`] if the node name is missing, or a name or ID is invalid.
     pub fn validate(self) -> Result<(Option<Datacenter>, Deregistration), RegisterError> {
         let node = parse_non_empty(&self.node)?.ok_or(RegisterError::NoNode)?;
         let deregistration = match (&*self.service_id, &*self.check_id) {

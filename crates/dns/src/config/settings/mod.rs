@@ -83,6 +83,10 @@ pub(crate) enum ZoneMatch<'a> {
     clippy::struct_excessive_bools,
     reason = "each is an independent setting"
 )]
+#[expect(
+    clippy::struct_field_names,
+    reason = "`transfer_settings` is named after `zone::Settings`"
+)]
 pub struct Settings {
     /// `domain` first, then `alt_domain`.
     catalog_zones: Vec<Zone>,
@@ -290,6 +294,9 @@ impl Settings {
     }
 
     /// Returns the zone of `domain`.
+    ///
+    /// # Panics
+    /// Never: [`Settings::new`] always creates this zone.
     pub fn primary(&self) -> &Zone {
         self.catalog_zones
             .first()

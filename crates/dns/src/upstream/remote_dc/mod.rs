@@ -258,6 +258,9 @@ impl Datacenters {
     }
 
     /// Looks up a name in `views`. A name with a failover stays watched even while it is missing.
+    ///
+    /// # Errors
+    /// [`ViewError`] if it cannot be determined whether the name exists. A retry may succeed.
     pub async fn read(
         &self,
         views: &Views,

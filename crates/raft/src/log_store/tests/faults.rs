@@ -18,7 +18,7 @@ use crate::types::Types;
 
 const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
 /// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
-const CHILD_TEST: &str = "raft::log_store::tests::faults::acknowledged_entries_survive_a_kill";
+const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive_a_kill";
 
 /// Appends with 16 writes in flight and prints each acknowledged index, until it is killed or a
 /// write fails. Then prints the error.
