@@ -224,15 +224,16 @@ impl DottedName {
     /// `a\.b` is not the two-label name `a.b`, and is never in the catalog.
     pub(crate) fn join<'a>(&'a mut self, wire: &'a [u8]) -> Option<&'a [u8]> {
         let (first, rest) = wire.split_first()?;
-        if rest.contains(&b'.') {
-            return None;
-        }
         // A single label needs no copy.
         if usize::from(*first) == rest.len() {
-            return Some(rest);
+            return (!rest.contains(&b'.')).then_some(rest);
         }
         self.length = 0;
         for label in labels(wire) {
+            // Search label by label: the length byte of a 46-byte label is a dot too.
+            if label.contains(&b'.') {
+                return None;
+            }
             if self.length > 0 {
                 self.push(b".")?;
             }
@@ -293,6 +294,15 @@ mod tests {
         assert_eq!(dotted.join(b"\x03a-b"), Some(b"a-b".as_slice()));
         assert_eq!(dotted.join(b"\x03a.b"), None);
         assert_eq!(dotted.join(b""), None);
+    }
+
+    #[test]
+    fn length_byte_is_not_mistaken_for_a_dot() {
+        let mut dotted = DottedName::default();
+        let label = [b'x'; b'.' as usize];
+        let wire = [b"\x01a.", &label[..]].concat();
+        assert_eq!(dotted.join(&wire), Some(&wire[1..]));
+        assert_eq!(dotted.join(b"\x01a\x03b.c"), None);
     }
 
     mod rfc1035 {
