@@ -154,6 +154,7 @@ pub struct Agent {
 /// The handles of the started components.
 #[derive(Debug)]
 struct Handles {
+    metrics: Metrics,
     raft: Option<raft::Raft>,
     dns: Option<dns::Handle>,
     http: http::Handle,
@@ -230,6 +231,11 @@ impl Agent {
     /// Returns the agent's gossip pools.
     pub fn membership(&self) -> &Membership {
         &self.handles.membership
+    }
+
+    /// Returns the agent's metrics.
+    pub fn metrics(&self) -> &Metrics {
+        &self.handles.metrics
     }
 
     /// Returns the address of the agent RPC, or `None` on a client agent.
@@ -367,6 +373,7 @@ async fn start_components(
     activation::notify::ready();
     join_others(config, (&membership, raft.as_ref()), &exit, &layers.middle).await?;
     Ok(Handles {
+        metrics,
         raft,
         dns,
         http,

@@ -9,6 +9,7 @@ mod local_disk;
 mod members;
 mod memory;
 mod names;
+mod reference;
 mod rpc;
 mod telemetry;
 mod watches;

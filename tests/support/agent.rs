@@ -119,6 +119,11 @@ impl TestAgent {
         })
     }
 
+    /// Returns the agent's metrics.
+    pub(crate) fn metrics(&self) -> &herald_base::metrics::Metrics {
+        self.agent.metrics()
+    }
+
     /// Returns the address of the HTTP API.
     pub(crate) fn http_address(&self) -> SocketAddr {
         *self.agent.http_addresses().first().expect("HTTP is on")

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::MetricType;
+#[cfg(feature = "test-support")]
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
@@ -38,6 +40,8 @@ struct Shared {
     registry: Mutex<Registry>,
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
     start: Instant,
+    #[cfg(feature = "test-support")]
+    descriptions: Mutex<Vec<(String, MetricType, String)>>,
 }
 
 impl Default for Metrics {
@@ -60,6 +64,8 @@ impl Metrics {
                 registry: Mutex::default(),
                 sets: Mutex::default(),
                 start: clock::monotonic(),
+                #[cfg(feature = "test-support")]
+                descriptions: Mutex::default(),
             }),
         }
     }
@@ -179,7 +185,18 @@ impl Metrics {
         text::parse(&self.to_openmetrics())
     }
 
+    /// Returns the name, type and help text of each metric, also of those that have no sample yet.
+    #[cfg(feature = "test-support")]
+    pub fn descriptions(&self) -> Vec<(String, MetricType, String)> {
+        self.shared.descriptions.lock().clone()
+    }
+
     fn add(&self, name: String, help: &str, metric: impl Metric) {
+        #[cfg(feature = "test-support")]
+        self.shared
+            .descriptions
+            .lock()
+            .push((name.clone(), metric.metric_type(), help.to_owned()));
         if self.shared.naming.allows(&name) {
             self.lock().register(name, help, metric);
         }

@@ -1,0 +1,39 @@
+//! Generates the reference of metrics from what a server and a client agent register.
+
+use std::collections::BTreeMap;
+
+use herald_base::document::page::{assert_sections, table};
+
+use crate::support::agent::TestAgent;
+
+#[tokio::test]
+async fn metrics_page_is_current() {
+    let mut metrics = BTreeMap::new();
+    for (role, server) in [("servers", true), ("client agents", false)] {
+        let config = format!(r#"{{"server": {server}, "disable_remote_exec": false}}"#);
+        let agent = TestAgent::with_config(&config).await;
+        for (name, kind, help) in agent.metrics().descriptions() {
+            let (suffix, kind) = match kind.as_str() {
+                "counter" => ("_total", "counter"),
+                "info" => ("_info", "gauge"),
+                kind => ("", kind),
+            };
+            let row = [
+                format!("`{name}{suffix}`"),
+                kind.to_owned(),
+                role.to_owned(),
+                help,
+            ];
+            let entry = metrics.entry(name);
+            entry
+                .and_modify(|row: &mut [String; 4]| "all".clone_into(&mut row[2]))
+                .or_insert(row);
+        }
+        agent.stop().await;
+    }
+    let heads = ["metric", "type", "on", "description"];
+    assert_sections(
+        "metrics.md",
+        &[("metrics", table(heads, metrics.into_values()))],
+    );
+}
