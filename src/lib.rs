@@ -1,7 +1,7 @@
 //! herald: DNS-first service discovery.
 //!
-//! ARCHITECTURE.md describes the parts and the two paths (a DNS query, a registration) through
-//! them.
+//! This crate assembles the workspace crates into the agent and the command line. ARCHITECTURE.md
+//! gives an overview.
 
 pub mod agent;
 pub mod cli;

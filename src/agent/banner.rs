@@ -14,6 +14,7 @@ pub const GREETING: &str = "==> Starting herald agent...";
 /// Formats the identity and addresses of a running agent, followed by an empty line.
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let (identity, tls) = (&config.identity, &config.tls);
+    // As in Consul, -1 stands for a disabled port.
     let port = |addresses: &[std::net::SocketAddr]| {
         let first = addresses.first();
         first.map_or_else(|| "-1".to_owned(), |address| address.port().to_string())

@@ -37,6 +37,7 @@ pub(super) fn open_api(
     let (writer, reader) = open_client();
     let api = Api::for_client(config.api.clone(), servers.clone());
     let freshness = Arc::clone(freshness);
+    // Once any server has responded, DNS may answer that a name does not exist.
     let on_contact = move |ago| {
         freshness.set_last_contact(ago);
         freshness.set_loaded();
@@ -123,11 +124,13 @@ fn watch_servers(
 ) {
     let lan = lan.clone();
     tasks.spawn(async move {
+        // Subscribe before reading the members, or a change between the two would be missed.
         let mut changed = lan.members_changed();
         let mut known = ServerAddresses::default();
         loop {
             let mut found = server_addresses(&lan.members(), &datacenter);
             found.alive_changed = found.alive != known.alive;
+            // Most member changes concern clients, and need no callback.
             if found.alive_changed
                 || found.failed != known.failed
                 || found.has_consul != known.has_consul
@@ -148,6 +151,7 @@ fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddres
         let servers = matching.filter_map(Server::from_member);
         let servers = servers.filter(|server| server.datacenter == *datacenter);
         let mut addresses: Vec<_> = servers.map(|server| server.address).collect();
+        // Sort, so that lists can be compared. A renamed server appears twice with one address.
         addresses.sort_unstable();
         addresses.dedup();
         addresses

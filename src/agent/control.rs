@@ -114,6 +114,7 @@ impl Control for AgentControl {
             ("serf_lan", self.pool_stats(false)),
             ("serf_wan", self.pool_stats(true)),
         ];
+        // Omit the groups that do not apply, such as `raft` on a client agent.
         let non_empty = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
         non_empty
             .map(|(name, stats)| (name.to_owned(), stats))
@@ -163,6 +164,7 @@ impl AgentControl {
     /// Returns the agent's role in the cluster.
     fn cluster_stats(&self) -> StatsGroup {
         let leader = self.api.leader();
+        // Only a server answers both from its own state, so this branch is a client agent.
         let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters()) else {
             let servers = self.api.known_servers().unwrap_or(0);
             return group([
@@ -216,6 +218,7 @@ impl AgentControl {
             ),
             ("last_log_index", status.last_log.to_string()),
             ("latest_configuration", format_raft_configuration(&status)),
+            // As in Consul, `num_peers` counts the other voters.
             ("num_peers", voters.saturating_sub(1).to_string()),
             ("state", raft_state_name(&status).to_owned()),
             ("term", status.term.to_string()),

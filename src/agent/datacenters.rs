@@ -12,6 +12,7 @@ use herald_raft::Raft;
 pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
     let (datacenters, api, mut changed) = (datacenters.clone(), api.clone(), wan.members_changed());
     let update = move || datacenters.set(api.datacenters().unwrap_or_default());
+    // Update once now, since the task below reacts only to later changes.
     update();
     tasks.spawn(async move {
         while changed.changed().await.is_ok() {
@@ -26,6 +27,7 @@ pub(super) fn reject_name_conflicts(rules: &WanAdmission, lan: &Pool, raft: &Raf
     let (lan, raft) = (lan.clone(), raft.clone());
     rules.set_cluster_filter(move |node| {
         let status = raft.status();
+        // A server without a cluster cannot tell which servers are foreign, so it rejects none.
         status.is_initialized()
             && !status.servers.iter().any(|server| server.peer.name == node)
             && !lan.members().iter().any(|member| member.name == node)

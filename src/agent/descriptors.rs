@@ -20,6 +20,7 @@ pub(super) fn raise_limit() -> Option<usize> {
     {
         use nix::sys::resource::{Resource, getrlimit, setrlimit};
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+        // If raising fails, work within the soft limit.
         let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
         usize::try_from(if raised { hard } else { soft }).ok()
     }
@@ -48,6 +49,7 @@ pub(super) fn apportion(
     if let Some(rpc) = rpc {
         rpc.max_connections = rpc.max_connections.min(2 * eighth);
     }
+    // At least one run, or no check would ever execute.
     checks.max_runs = checks.max_runs.min(eighth.max(1));
     if let Some(dns) = dns {
         dns.tcp.max_connections = dns.tcp.max_connections.min(eighth);

@@ -63,6 +63,7 @@ impl ActiveDnsSettings {
         options: &dns::Options,
     ) -> Result<PendingDnsSettings, dns::SettingsError> {
         let mut options = options.clone();
+        // Static zones are not reloaded, so carry over their origins.
         options.static_zones.clone_from(&self.slow_zones);
         PendingDnsSettings::new(options)
     }
@@ -106,6 +107,7 @@ pub(super) async fn start(
     let answers = ActiveDnsSettings::new(options, recursors.clone())?;
     let settings = Arc::clone(&answers.settings);
     let primary = dns::Primary::new(catalog.clone(), metrics);
+    // Only a server is a primary for zone transfers.
     if config.identity.server {
         let (addresses, reloaded) = (listen.addresses.clone(), answers.zone.subscribe());
         primary.start_notifying(addresses, Arc::clone(&settings), reloaded, tasks);
@@ -132,6 +134,7 @@ pub(super) async fn start(
         partial_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
+    // A factory, because each worker needs its own responder and caches.
     let handlers = move || dns::Responder::new(sources.clone());
     let handle = dns::start(listen, slow_path_sources, handlers, metrics, tasks)?;
     Ok(Some(DnsHandles {

@@ -18,6 +18,8 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
         let mut status = raft.subscribe_status();
         let mut announced_term = None;
         loop {
+            // Compare terms, so that a re-election is announced even if the step-down was never
+            // observed.
             let won = status.wait_for(|status| status.is_leader() && announced_term != Some(status.term));
             match won.await {
                 Ok(status) => announced_term = Some(status.term),

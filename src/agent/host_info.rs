@@ -96,6 +96,7 @@ fn memory(text: &str) -> Value {
 /// Returns one entry per logical CPU.
 fn processors(text: &str) -> Vec<Value> {
     let blocks = text.split("\n\n");
+    // Some architectures append a block that describes the machine rather than a CPU.
     let blocks = blocks.filter(|block| !field(block, "processor").is_empty());
     blocks.map(processor).collect()
 }
@@ -176,6 +177,7 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     };
     let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
     let used = bytes(stat.blocks().saturating_sub(stat.blocks_free()));
+    // Unlike `blocks_free`, this excludes the blocks reserved for root.
     let free = bytes(stat.blocks_available());
     let inodes_used = stat.files().saturating_sub(stat.files_free());
     json!({

@@ -84,6 +84,7 @@ pub(super) fn spawn_retry_join(
         let status = raft.filter(|_| name == "WAN").map(Raft::subscribe_status);
         tasks.spawn(async move {
             if let Some(mut status) = status {
+                // This fails only if Raft has stopped; try the join regardless.
                 drop(status.wait_for(|status| status.is_initialized()).await);
             }
             match retry_join(&pool, &join.retry, join.interval, join.max_attempts).await {
@@ -106,8 +107,10 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     let mut due = clock::now();
     let mut logged = false;
     loop {
+        // Mark as seen before reading, so that a change in between wakes the wait below.
         changed.mark_unchanged();
         let lost = !knows_server(&pool.members(), pool.name());
+        // Log once per outage: the flag resets when a server is known again.
         logged &= lost;
         if lost && due <= clock::now() {
             let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
@@ -121,6 +124,7 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
                      tried again every {interval:?}: {reasons}"
                 );
             }
+            // The join took time and may have changed the members, so check again.
             continue;
         }
         tokio::select! {
@@ -179,6 +183,7 @@ fn missing_from_wan(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> 
     let servers = lan.iter().filter(alive).filter_map(Server::from_member);
     servers
         .filter(|server| server.datacenter == *datacenter)
+        // Members of the WAN pool are named `node.datacenter`.
         .filter(|server| !is_in_wan(&format!("{}.{datacenter}", server.name)))
         .filter_map(|server| {
             let port = server.wan_join_port?;

@@ -36,8 +36,8 @@ pub enum KeyringFileError {
     Save(#[from] SaveError),
 }
 
-/// Returns the keys from `file` if it exists. Otherwise uses the `given` key and persists it there.
-/// `None` means no encryption.
+/// Returns the keys from `file` if it exists. Otherwise uses the `configured` key and persists it
+/// there. `None` means no encryption.
 ///
 /// # Errors
 /// [`KeyringFileError`].
@@ -58,6 +58,7 @@ pub(super) fn open(
             }
             Ok(new)
         }
+        // Never fall back to `encrypt` here: that would overwrite keys that may have been rotated.
         Err(source) => Err(KeyringFileError::Load {
             path: path.to_owned(),
             source,

@@ -104,6 +104,7 @@ impl LeaveCoordinator {
     /// makes the agent exit when it is done.
     pub(super) fn start(self: &Arc<Self>) -> LeaveFuture {
         let mut current = self.progress.subscribe();
+        // Check and set atomically, so that concurrent requests start only one leave.
         let starts = self.progress.send_if_modified(|progress| {
             let starts = matches!(progress, LeaveState::Member | LeaveState::Failed(_));
             if starts {
@@ -121,6 +122,7 @@ impl LeaveCoordinator {
                 .wait_for(|progress| matches!(progress, LeaveState::Left | LeaveState::Failed(_)));
             let progress = tokio::select! {
                 progress = finished => progress.ok().map(|progress| progress.clone()),
+                // A stop cancels the leave task, so its result would never arrive.
                 () = stopping.cancelled() => None,
             };
             match progress {

@@ -85,6 +85,7 @@ impl Output {
                 message: &error.to_string(),
                 fields: &[],
             };
+            // Match the indentation that `LineFormatter` adds.
             if self.format == Format::Plain {
                 self.write_stdout(b"    ");
             }
@@ -98,6 +99,7 @@ impl Output {
             Some(lines) if lines.len() + line.len() <= MAX_BUFFERED_BYTES => {
                 lines.extend_from_slice(line);
             }
+            // The startup buffer is full, so drop the line. The file, if any, still has it.
             Some(_) => {}
             None => write_out(line),
         }
@@ -160,6 +162,7 @@ pub fn install(log: &Log, gate: &LogGate) -> Result<LogHandles, FileError> {
     let monitor = Monitor::default();
     let (subscriber, level_handle) = subscriber(log, gate.clone(), &monitor);
     gate.output().file = file;
+    // Another subscriber may be installed already, as when several agents share a test process.
     let installed = tracing::subscriber::set_global_default(subscriber).is_ok();
     Ok(LogHandles {
         level: installed.then_some(level_handle),
@@ -205,6 +208,7 @@ fn targets(level: Level) -> Targets {
         LevelFilter::WARN
     };
     Targets::new()
+        // Targets match by prefix, so this also covers the `herald_*` crates.
         .with_target("herald", level)
         .with_target(OPENRAFT_TARGET, consensus)
         .with_default(level.min(LevelFilter::from_level(MAX_LIBRARY_LEVEL)))
@@ -249,6 +253,7 @@ struct MonitorFilter(Monitor);
 impl MonitorFilter {
     fn wants(&self, metadata: &Metadata<'_>) -> bool {
         let is_severe = *metadata.level() <= MAX_LIBRARY_LEVEL;
+        // As in the agent's own log, openraft's events appear only at `trace`.
         let level = if metadata.target().starts_with(OPENRAFT_TARGET) {
             EventLevel::TRACE
         } else {
@@ -299,6 +304,7 @@ fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
+        // The root and base crates hold several components, so use the module name there.
         (Some("herald" | "herald_base"), Some(part)) | (_, Some(part @ "events")) => part,
         (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
         (None, _) => target,
@@ -314,6 +320,7 @@ struct Fields {
 
 impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
+        // `Debug` on a `&str` would add quotes; on `Arguments` it does not.
         self.record_debug(field, &format_args!("{value}"));
     }
 

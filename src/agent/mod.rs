@@ -6,6 +6,30 @@
 //! reloads (`reload`), the log (`logging`), the startup banner, the PID file, and each component's
 //! share of the file descriptors (`descriptors`).
 //!
+//! # Startup
+//!
+//! 1. A server binds its RPC port, because gossip advertises it. It accepts no connections yet.
+//! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
+//!    locked, or whose log is corrupt, never becomes a member. `local::Storage` locks the
+//!    directory. A server then starts DNS, whose queries wait for the state, and `raft::Storage`
+//!    verifies the log.
+//! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
+//!    the WAN port. Each rejoins the members it knew.
+//! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
+//!    duties. On a client agent it starts forwarding, the views and DNS instead.
+//! 5. Local services and checks start, then HTTP. A restarted client agent first waits up to a
+//!    second until it knows a server. Then the agent RPC accepts connections, and systemd is
+//!    notified.
+//! 6. `join` contacts the agents of `start_join` before startup completes, and those of
+//!    `retry_join` in the background. A server also joins, in the WAN pool, each server known only
+//!    in the LAN pool.
+//!
+//! # Shutdown
+//!
+//! A graceful leave (a signal, or `PUT /v1/agent/leave`) is announced in the WAN pool, then in the
+//! LAN pool, while HTTP and DNS keep serving. Only then do the layers stop, front to back. SIGUSR2
+//! stops them without a leave, for a restart.
+//!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
 
 mod banner;
@@ -188,6 +212,8 @@ impl Agent {
         let layers = Layers::default();
         // Box the large future, or every caller's future would be large too.
         let started = match Box::pin(start_components(config, log, &layers)).await {
+            // Write the PID file last, so that a second agent that fails to start cannot overwrite
+            // it.
             Ok(handles) => config
                 .pid_file
                 .clone()
@@ -268,9 +294,11 @@ impl Agent {
         if let Some(raft) = &self.handles.raft
             && raft.status().is_leader()
         {
+            // If the transfer times out, the other servers elect a leader as usual.
             drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);
         }
         let finished = self.layers.stop().await;
+        // Remove the PID file only once the ports are closed.
         drop(self.pid_file);
         finished
     }
@@ -286,6 +314,7 @@ async fn start_components(
     layers: &Layers,
 ) -> Result<Handles, StartError> {
     let metrics = Metrics::with_naming(config.metrics.clone());
+    // From here on, use the adjusted configuration: it has the real limits and RPC port.
     let (config, listener) = prepare(config)?;
     let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
@@ -293,6 +322,7 @@ async fn start_components(
     // Open storage before joining the pools: the directory may be in use, or the log corrupt.
     let registrations = open_directory(config).await?;
     let server = state::open_server(config, &metrics, layers).await?;
+    // The rules are shared with the pool, and completed below once Raft is running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::new();
@@ -356,7 +386,9 @@ async fn start_components(
         membership: Some(membership.clone()),
         events: events.clone(),
     };
+    // HTTP starts late, so that no request finds a component missing.
     let http = http::start(config.http.clone(), dependencies, &metrics, &layers.front).await?;
+    // Watches and remote exec use the HTTP API through an in-process client.
     let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
     if !config.disable_remote_exec {
         let node = &config.identity.node;
@@ -365,6 +397,7 @@ async fn start_components(
     reloader.set_started(http.clone(), watches);
     if let Some(listener) = listener {
         if let Some(raft) = &raft {
+            // Subscribe to disconnects before serving, so that none is missed.
             servers::start_reachability(config, &membership.lan, (reader, raft), &listener, middle);
         }
         listener.serve(handlers, &metrics, &layers.front);
@@ -408,6 +441,7 @@ fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartErro
     }
     let listener = config.rpc.clone().map(rpc::Listener::bind).transpose()?;
     if let Some(listener) = &listener {
+        // Port 0 is resolved only by the bind, so advertise the actual port.
         let port = listener.address().port();
         config.identity.server_address.set_port(port);
         config.api.address.set_port(port);
@@ -426,6 +460,7 @@ async fn start_local(
 ) -> Result<Local, StartError> {
     let members = lan.clone();
     let mut local_config = config.local.clone();
+    // The anti-entropy interval scales with the size of the cluster.
     local_config.sync.nodes = NodeCount::new(move || {
         let members = members.members();
         let alive = members.iter();

@@ -51,6 +51,7 @@ pub(super) fn start(
     tasks: &Tasks,
 ) -> Result<Membership, PoolsError> {
     let (identity, gossip) = (&config.identity, &config.gossip);
+    // Load both keyrings first, so that a bad file fails before any pool has started.
     let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
     let wan = match &gossip.wan {
         Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
@@ -74,6 +75,7 @@ pub(super) fn start(
         _ => None,
     };
     if let Some(server) = &mut own.server {
+        // Use the bound port, which differs from the configured one if that is 0.
         server.wan_join_port = wan.as_ref().map(|pool| pool.address().port());
     }
     let lan = &gossip.lan;

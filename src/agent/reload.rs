@@ -116,6 +116,7 @@ impl Reloader {
             let result = result.map_err(|reason| ReloadError {
                 reason: reason.to_string(),
             });
+            // The requester may have gone; the result is logged above.
             drop(sender.send(result));
             drop(permit);
         });
@@ -126,23 +127,29 @@ impl Reloader {
     }
 
     async fn reload(&self) -> Result<(), ReloadFailure> {
+        // Hold the lock for the whole reload, so that reloads never interleave.
         let mut running = self.running.lock().await;
         let (http, watches) = self.front.get().ok_or(ReloadFailure::Starting)?;
+        // Re-read the files with the original flags, which still override them.
         let flags = running.flags.clone();
         let read = tokio::task::spawn_blocking(move || Config::load(&flags));
         let new = read.await.map_err(|_| ReloadFailure::Aborted)??;
         let warnings = new.warnings.iter();
+        // Repeat no warning that the running configuration has already logged.
         for warning in warnings.filter(|warning| !running.warnings.contains(warning)) {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
+        // Compare with the values at startup, so that the warning repeats until a restart.
         let keys = self
             .initial_values
             .needing_restart(&new.restart_keys)
             .join(", ");
         let mut next = running.reloaded(&new);
+        // The new per-client limits must also fit the descriptor limit.
         descriptors::cap_per_client_limits(&mut next);
         let dns_settings = self.prepare_dns_settings(&next)?;
         let limits = next.local.limits.clone();
+        // This is the last step that can fail, and the first that changes anything.
         self.targets.local.load(&next.definitions, limits).await?;
         // Nothing below can fail, so the reload applies completely from here on.
         if let (Some(running), Some(settings)) = (&self.targets.dns_settings, dns_settings) {
@@ -173,6 +180,7 @@ impl Reloader {
     /// Updates DNS with the current networks of the host's interfaces.
     pub(super) async fn set_own_networks(&self, networks: Vec<Network>) {
         let mut running = self.running.lock().await;
+        // Applying settings flushes the recursor cache, so skip it if nothing changed.
         if running.dns_options.local_networks == networks {
             return;
         }

@@ -71,6 +71,7 @@ fn local_server(config: &Config) -> LocalServer {
 /// returns, so that later components find one.
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let own = local_server(config);
+    // With join addresses it first looks for an existing cluster, which startup does not wait for.
     let alone = own.bootstrap && !own.has_join_addresses && !raft.status().is_initialized();
     leader::start_servers(own, lan.clone(), raft, tasks);
     if alone {
@@ -85,6 +86,7 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
 pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
     let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
+    // Set the limit before returning, so that no client write precedes it.
     api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
     tasks.spawn(async move {
         while changed.changed().await.is_ok() {
@@ -152,6 +154,7 @@ pub(super) fn track_freshness(
     tasks: &Tasks,
 ) {
     let status = raft.status();
+    // Update once before returning, so that the first query sees the current state.
     update_freshness(own, &status, freshness);
     tasks.spawn(freshness_loop(own, raft.clone(), Arc::clone(freshness)));
 }
@@ -181,6 +184,7 @@ fn update_freshness(own: ServerId, status: &Status, freshness: &Freshness) {
     if status.is_leader() {
         freshness.set_leader();
     } else {
+        // A server that has never heard from a leader is as stale as possible.
         freshness.set_last_contact(status.last_contact(clock::now()).unwrap_or(Duration::MAX));
     }
 }

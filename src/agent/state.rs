@@ -53,6 +53,7 @@ pub(super) async fn open_server(
     let freshness = Arc::new(dns::Freshness::new());
     let (writer, reader) = store::open_server();
     store::metrics::register(&reader, metrics);
+    // DNS starts before the API exists; `open` fills this cell later.
     let leader = Arc::new(OnceLock::new());
     let upstream = dns::Upstream::Leader(Arc::clone(&leader), dns::PreparedQueryLimiter::default());
     let memory = (reader.clone(), Arc::clone(&freshness));
@@ -80,6 +81,7 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
+    // A client agent has no storage, and starts DNS only now because its views need the pool.
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
     };
@@ -106,6 +108,7 @@ pub(super) async fn open(
     }
     apply_memory_limits(api.capacity(), config);
     api.capacity().register_metrics(metrics);
+    // From here on, DNS can catch up with the leader.
     server.leader.get_or_init(|| api.clone());
     let (reconciler_config, lan) = (config.leader.clone(), membership.lan.clone());
     leader::start(

@@ -38,6 +38,7 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
                 );
             }
             known = now;
+            // Sleep first, so that a burst of member changes causes one scan.
             tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             if changed.changed().await.is_err() {
                 return;

@@ -94,6 +94,7 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
     let nodes: Vec<Node> =
         block_on(client.get(&with_query(&path, &parameters)))?.context("Error listing nodes")?;
     if nodes.is_empty() {
+        // Like Consul, report this on standard error but exit with 0.
         eprintln!("No nodes match the given query - try expanding your search.");
         return Ok(());
     }
@@ -104,6 +105,7 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
     let mut rows = vec![head];
     // A node appears once for each of its instances.
     for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
+        // A whole UUID, or only its first group.
         let length = if options.detailed { 36 } else { 8 };
         let id: String = node.id.chars().take(length).collect();
         let mut row = row![node.name, id, node.address, node.datacenter];
@@ -123,6 +125,7 @@ fn meta_parameters(conditions: &[String]) -> anyhow::Result<Vec<String>> {
         let (key, value) = condition
             .split_once('=')
             .with_context(|| format!("-node-meta {condition:?} is not of the form key=value"))?;
+        // The flag separates with `=`, the API with `:`.
         Ok(format!("node-meta={}", encode(&format!("{key}:{value}"))))
     };
     conditions.iter().map(parameter).collect()
@@ -172,6 +175,7 @@ fn services(arguments: &[String]) -> Result<(), Exit> {
     let services: BTreeMap<String, BTreeSet<String>> = match &options.node {
         Some(node) => {
             let path = with_query(&format!("/v1/catalog/node/{}", encode(node)), &parameters);
+            // The API returns `null` for an unknown node.
             let found: Option<NodeServices> =
                 block_on(client.get(&path))?.context("Error listing services")?;
             tags_by_service(found)

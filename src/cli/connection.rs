@@ -72,6 +72,7 @@ impl ConnectionFlags {
         let address = self.address()?;
         let mut client = HttpClient::new(address.clone(), self.read_token()?, REQUEST_TIMEOUT);
         if let Some(credentials) = value("HTTP_AUTH") {
+            // The form is `user` or `user:password`.
             let (user, password) = credentials.split_once(':').unwrap_or((&credentials, ""));
             client.credentials = Some((user.to_owned(), password.to_owned()));
         }
@@ -96,6 +97,7 @@ impl ConnectionFlags {
                 None => default_address()?,
             },
         };
+        // The variable can only turn TLS on. It never downgrades an `https://` address.
         Ok(if switch("HTTP_SSL")? == Some(true) {
             address.with_tls()
         } else {
@@ -106,6 +108,7 @@ impl ConnectionFlags {
     fn tls(&self) -> Result<TlsSettings> {
         let path =
             |flag: &Option<PathBuf>, name| flag.clone().or_else(|| value(name).map(PathBuf::from));
+        // Either flag replaces both variables, so that the two sources of CAs are never mixed.
         let (ca_file, ca_path) = match (&self.ca_file, &self.ca_path) {
             (None, None) => {
                 let file = path(&None, "CACERT");
@@ -145,6 +148,7 @@ impl ConnectionFlags {
 
     fn read_token(&self) -> Result<Option<String>> {
         let file = self.token_file.clone();
+        // Precedence: `-token`, `-token-file`, the token file variable, the token variable.
         let given = self.token.clone().filter(|token| !token.is_empty());
         if given.is_some() {
             return Ok(given);
@@ -180,6 +184,7 @@ pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
 
 /// Returns the address that this container's agent wrote to the address file, or else the default.
 fn default_address() -> Result<HttpAddress> {
+    // A missing file is not an error: the agent may not have started yet.
     let published = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
     published
         .as_deref()

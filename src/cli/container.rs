@@ -50,6 +50,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 /// Returns the program to run for `name`, with the arguments that precede the user's own.
 fn program(name: &str) -> Result<Vec<String>> {
     let is_command = COMMANDS.iter().any(|command| command.name == name);
+    // Anything that herald does not recognise is another program, such as a shell.
     if !is_command && !name.starts_with('-') && unsupported::rejection(name).is_none() {
         return Ok(vec![name.to_owned()]);
     }
@@ -57,6 +58,7 @@ fn program(name: &str) -> Result<Vec<String>> {
         std::env::current_exe()?.display().to_string(),
         name.to_owned(),
     ];
+    // These come before the user's flags, so that an explicit `-data-dir` wins.
     if name == "agent" {
         for (flag, variable, default) in DIRECTORIES {
             let directory = environment::value(variable).unwrap_or_else(|| default.to_owned());
@@ -68,11 +70,13 @@ fn program(name: &str) -> Result<Vec<String>> {
 
 /// Runs `args` to completion and returns the exit code as a shell would.
 async fn supervise(name: &str, args: &[String]) -> Result<u8> {
+    // Install the handlers first, so that no signal is lost while the child starts.
     let mut signals = Signals::listen()?;
     let mut program = match ForegroundProcess::spawn(args, &[], StdinMode::Inherited, SIGNAL_POLICY)
     {
         Ok(program) => program,
         Err(error) => {
+            // The name may be a misspelt command rather than a missing program, so report both.
             eprintln!("{}", unknown_command("herald", &COMMANDS, name));
             eprintln!("It does not run as a program either: {error}");
             return Ok(127);

@@ -42,6 +42,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 async fn demonstrate(stay: bool) -> Result<()> {
+    // Port 0 everywhere, so that the demo can run next to a real agent.
     let free = |flag, key| Setting {
         flag,
         key,
@@ -61,6 +62,7 @@ async fn demonstrate(stay: bool) -> Result<()> {
     let agent = Agent::start(&config)
         .await
         .context("cannot start an agent")?;
+    // Stop the agent even if a step failed.
     let result = show(&agent, stay).await;
     agent.stop().await;
     result
@@ -128,6 +130,7 @@ impl Demo {
     async fn show_failure(&self) -> Result<()> {
         let [(failed, ..), rest @ ..] = INSTANCES;
         announce(&format!("The check of {failed} fails:"));
+        // The check of a service has the ID `service:<service ID>` by default.
         let path = format!("/v1/agent/check/fail/service:{failed}?note=out%20of%20order");
         self.put(&path, &Value::Null).await?;
         announce("DNS no longer returns that instance:");

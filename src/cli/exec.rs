@@ -115,6 +115,8 @@ impl Options {
 
     /// Runs the job in its own session. Returns whether it succeeded everywhere it started.
     async fn execute(&self, client: &HttpClient, job: &Job) -> Result<bool> {
+        // Listen before creating the session, so that an interrupt always reaches the cleanup
+        // below.
         let mut interruption = InterruptListener::listen()?;
         let sessions = SessionClient::new(client.clone(), self.read.datacenter());
         let session = self.create_session(client, &sessions).await;
@@ -169,6 +171,7 @@ impl Options {
     ) -> Result<bool> {
         let keys = KvClient::new(client.clone(), self.read.parameters());
         let (key, value) = (address.job_key(), serde_json::to_vec(job)?);
+        // Lock the key with the session, so that the job is deleted if this command dies.
         let stored = keys
             .put(&key, &value, 0, Condition::Acquire(&address.session))
             .await;
@@ -198,6 +201,7 @@ impl Options {
             "Completed in {:.2} seconds",
             (clock::now() - start).as_secs_f64()
         ));
+        // An agent that acknowledged but never reported an exit code counts as a failure.
         Ok(finished == started && progress.codes.iter().all(|code| code == "0"))
     }
 
@@ -212,6 +216,7 @@ impl Options {
                 .keys(&directory, "", Some(BlockingQuery { index, wait }))
                 .await?;
             index = listed.index;
+            // The list always has every key, so skip those that were already printed.
             let new = listed
                 .content
                 .iter()
@@ -226,6 +231,7 @@ impl Options {
             }
             for &(node, reply) in &replies {
                 let value = match reply {
+                    // An acknowledgement has no content, which saves a request.
                     Reply::Ack => None,
                     _ => {
                         keys.get(&address.reply_key(node, reply), None)

@@ -38,6 +38,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
             show(&explanation);
         }
         "json" => {
+            // Decoded as a plain value, so that fields unknown to this version are preserved.
             let explanation: Value = block_on(client.get(&path))?.context(error)?;
             print(&format!("{explanation:#}\n"));
         }
@@ -100,6 +101,7 @@ fn show_instances(instances: &Instances) {
     let mut rows = vec![row!["Node", "ID", "Check", "Since", "Output"]];
     rows.extend(instances.shown.iter().filter_map(|it| {
         let check = it.check.as_ref()?;
+        // Only the first line, to keep the table readable.
         let output = check.output.lines().next().unwrap_or_default();
         Some(row![
             it.node,
@@ -109,6 +111,7 @@ fn show_instances(instances: &Instances) {
             output
         ])
     }));
+    // The header alone means that no instance has a failing check.
     if rows.len() > 1 {
         print(&format!("\n{}", table(&rows)));
     }
@@ -123,6 +126,7 @@ fn show_answers(answers: &[ClientAnswer]) {
         row![it.client, it.status, it.records, it.bytes, tc, limit]
     }));
     print(&format!("\n{}", table(&rows)));
+    // The clients usually get the same extended error, so print it once.
     for error in answers.iter().flat_map(|answer| &answer.errors).dedup() {
         print(&format!("Extended error {}\n", escape(error)));
     }

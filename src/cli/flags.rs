@@ -54,6 +54,7 @@ fn normalise(
     command: &Command,
     arguments: &[String],
 ) -> Result<Option<Vec<String>>, String> {
+    // clap expects the program's name as the first argument.
     let (mut normalised, mut others) = (vec![command.get_name().to_owned()], Vec::new());
     let mut positionals = command.get_positionals();
     let runs_program = positionals.any(Arg::is_trailing_var_arg_set);
@@ -86,6 +87,8 @@ fn normalise(
             }
             continue;
         };
+        // A boolean never consumes the next argument. Any other flag does, even one that starts
+        // with a dash.
         let value = match (is_boolean(known), value) {
             (true, value) => boolean(flag, value.as_deref())?.to_string(),
             (false, Some(value)) => value,
@@ -94,6 +97,7 @@ fn normalise(
                 .cloned()
                 .ok_or_else(|| format!("flag needs an argument: -{flag}"))?,
         };
+        // With `=`, clap cannot mistake a value such as `-1` for a flag.
         normalised.push(format!("--{flag}={value}"));
     }
     others.extend(rest.cloned());
@@ -166,6 +170,7 @@ fn go_style_error(error: &clap::Error) -> String {
         ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
             let value = text(ContextKind::InvalidValue);
             let what = display_name(&text(ContextKind::InvalidArg));
+            // A custom value parser supplies its own reason. Otherwise list the valid values.
             let reason = std::error::Error::source(error)
                 .map(|source| format!(": {source}"))
                 .or_else(|| expected(error))
@@ -251,6 +256,7 @@ fn wrap(text: Option<&StyledStr>, margin: &str) -> String {
     for paragraph in strip_backticks(text).lines() {
         let mut line = String::new();
         for word in paragraph.split_whitespace() {
+            // A word longer than the width gets its own line rather than being split.
             if !line.is_empty() && margin.len() + line.len() + 1 + word.len() > HELP_WIDTH {
                 lines.push(format!("{margin}{line}"));
                 line.clear();

@@ -77,6 +77,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     }
     let changes = Vec::<Change>::deserialize(response).context(error)?;
     let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Output"]];
+    // The API returns the newest first, but a terminal is read from the bottom.
     rows.extend(changes.iter().rev().map(|it| {
         let output = it.output.lines().next().unwrap_or_default();
         row![

@@ -36,6 +36,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
             print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
         }
     }
+    // Fail only after printing, since the statistics help with the diagnosis.
     if has_stopped {
         return Err(
             anyhow!("Raft has stopped on this server: read its log, then restart it").into(),

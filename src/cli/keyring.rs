@@ -95,6 +95,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         Action::Use(key) => ("Changing primary", Method::PUT, key),
         Action::Remove(key) => ("Removing", Method::DELETE, key),
     };
+    // Resolve `@file` before printing progress, so that an unreadable file is the only output.
     let key = resolve_key_argument(key).map_err(anyhow::Error::msg)?;
     print(&format!("==> {doing} gossip encryption key...\n"));
     block_on(client.write(method, &path, &json!({"Key": key})))?.context("error")?;
@@ -104,6 +105,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 impl Options {
     /// Returns the requested action. Exactly one must be given.
     fn action(&self) -> Result<Action<'_>> {
+        // An empty value is the same as an absent flag.
         let key = |key: &str| !key.is_empty();
         let actions = [
             (key(&self.install), Action::Install(&self.install)),

@@ -98,6 +98,7 @@ impl Options {
 fn show(client: &HttpClient) -> Result<()> {
     let checks: BTreeMap<String, Check> =
         block_on(client.get("/v1/agent/checks"))?.context("Error getting checks")?;
+    // Maintenance mode is a check with a reserved ID, whose notes hold the reason.
     for check in checks.values() {
         let subject = match check.id.as_str() {
             NODE_MAINTENANCE => format!("Node:\n  Name:   {}", escape(&check.node)),

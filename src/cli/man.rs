@@ -29,6 +29,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     std::fs::create_dir_all(directory)
         .with_context(|| format!("cannot make the directory {}", directory.display()))?;
     let mut root = tree();
+    // Building gives each subcommand its full name, which the page's file name needs.
     root.build();
     let written = write(&root, directory)?;
     print(&format!(
@@ -56,6 +57,7 @@ fn render(command: &clap::Command, page: &Man) -> anyhow::Result<String> {
     let mut text = Vec::new();
     page.render_title(&mut text)?;
     page.render_name_section(&mut text)?;
+    // clap's own synopsis would list every flag with two dashes.
     synopsis(command).to_writer(&mut text)?;
     page.render_description_section(&mut text)?;
     page.render_options_section(&mut text)?;

@@ -67,6 +67,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         member.label_segment();
     }
     members.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
+    // Exit code 2 for an empty list, as in Consul.
     if members.is_empty() {
         return Err(Exit::Code(2));
     }
@@ -84,6 +85,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 
 impl Member {
     pub(super) fn status(&self) -> &'static str {
+        // Serf's numeric member states.
         match self.status {
             1 => "alive",
             2 => "leaving",
@@ -104,6 +106,7 @@ impl Member {
     /// Returns the member's implementation and version, or else its Consul release.
     fn build(&self) -> &str {
         match self.tag("impl") {
+            // The tag has the form `version:revision`.
             "" => self.tag("build").split(':').next().unwrap_or_default(),
             implementation => implementation,
         }
@@ -123,6 +126,7 @@ impl Member {
 
     /// Returns the sort key: servers first, then by segment, then by name.
     fn sort_key(&self) -> (&str, &str) {
+        // Relies on `label_segment`: `<all>` sorts before `<default>`.
         (self.tag("segment"), &self.name)
     }
 

@@ -159,6 +159,7 @@ pub fn run(arguments: &[String]) -> u8 {
 
 /// Formats an error with its causes, skipping those that the message already contains.
 fn format_error(error: &anyhow::Error) -> String {
+    // Compare without case and error number, since messages quote their cause in either form.
     let plain = |text: &str| {
         let end = text.find(" (os error").unwrap_or(text.len());
         text.get(..end).unwrap_or(text).to_lowercase()
@@ -179,6 +180,7 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
         return Err(Exit::Code(127));
     };
     if let Some(flag) = first.strip_prefix('-') {
+        // The version and help flags are the only ones allowed before a command.
         return match flag.trim_start_matches('-') {
             "v" | "version" => version::run(&[]),
             "h" | "help" => Err(Exit::Help(overview())),
@@ -190,6 +192,7 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
             }
         };
     }
+    // Consul commands that herald lacks get a reason instead of a spelling suggestion.
     if let Some(error) = unsupported::rejection(first) {
         return Err(error);
     }
@@ -231,6 +234,7 @@ fn dispatch_subcommand(
         (None, Some(_)) => {
             Err(anyhow!(unknown_command(&format!("herald {name}"), commands, first)).into())
         }
+        // Without a subcommand the help is an error, so it goes to standard error.
         (_, None) => {
             eprint!("{}", help());
             Err(Exit::Code(1))

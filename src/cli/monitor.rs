@@ -49,6 +49,7 @@ async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
         } else {
             out.write_all(log.escape_lines(bytes).as_bytes())
         };
+        // Flush each chunk, so that a pipe sees lines promptly. A closed pipe ends the command.
         if written.and_then(|()| out.flush()).is_err() {
             reader_gone = true;
             return ControlFlow::Break(());
@@ -59,6 +60,7 @@ async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
         ended = ended => ended.context("Error starting monitor")?,
         () = interruption.wait() => return Ok(()),
     }
+    // The stream is endless, so its end is an error unless this side closed it.
     if !reader_gone {
         bail!("The agent ended the log: it has stopped or crashed.");
     }

@@ -83,6 +83,7 @@ fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
     let mut own = rows(command);
     let mut links = Vec::new();
     for (group, rows) in common {
+        // Link to a shared group only if the command has every one of its flags.
         if rows.iter().all(|row| own.contains(row)) {
             own.retain(|row| !rows.contains(row));
             links.push(format!("the [{group} flags](#{group}-flags)"));

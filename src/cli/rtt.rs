@@ -104,6 +104,7 @@ fn local_node_name(client: &HttpClient, wan: bool) -> Result<String> {
 /// Returns the servers' coordinates under their WAN pool names.
 fn wan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
     let areas: Vec<Area> = block_on(client.get("/v1/coordinate/datacenters"))??;
+    // Consul Enterprise has other network areas, whose coordinates are not comparable.
     let areas = areas.into_iter().filter(|area| area.scope == "wan");
     let entries = areas.flat_map(|area| {
         let entries = area.coordinates.unwrap_or_default().into_iter();

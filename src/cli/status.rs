@@ -134,8 +134,11 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         loop {
             let (index, text) = match response {
                 Ok((index, response)) => (index, describe(&response, format)?.1),
+                // Later errors are shown and retried. Index 0 makes the next read return
+                // immediately.
                 Err(error) => (0, describe_error(&error, format)),
             };
+            // The query also returns on a timeout, or for a change that the output does not show.
             if text != last {
                 // JSON needs no separator, since programs read one value after another.
                 if format == Format::Text {
@@ -303,6 +306,7 @@ impl Overview {
 /// Renders a table after a blank line, noting how many of `all` rows are omitted.
 fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, all: usize) -> String {
     let rows = std::iter::once(head).chain(rows).collect_vec();
+    // `rows` includes the header.
     match all.saturating_sub(rows.len() - 1) {
         _ if all == 0 => String::new(),
         0 => format!("\n{}", table(&rows)),

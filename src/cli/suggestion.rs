@@ -57,7 +57,9 @@ impl KnownNames {
         let domain = &self.domain;
         let relative = self.strip_domain(name)?;
         match self.correct(relative).map(|it| format!("{it}.{domain}")) {
+            // If every label is already right, the name fails for another reason.
             Some(meant) => (meant != name).then(|| format!("did you mean {meant}?")),
+            // A dotted name without a match gets no hint. A single word gets the general syntax.
             None if name.contains('.') => None,
             None => Some(format!(
                 "the name of a service is {name}.service.{domain}, that of a node {name}.node.{domain}"
@@ -81,6 +83,7 @@ impl KnownNames {
     /// Corrects a name without its domain.
     fn correct(&self, relative: &str) -> Option<String> {
         let labels: Vec<&str> = relative.split('.').collect();
+        // Set aside the local datacenter's label, and append it again afterwards.
         let (labels, datacenter) = match labels.split_last()? {
             (last, rest) if *last == self.datacenter => (rest, format!(".{last}")),
             _ => (&labels[..], String::new()),
@@ -95,6 +98,7 @@ impl KnownNames {
                 _ => format!("{}.node", closest(word, &self.nodes)?),
             },
             [before @ .., keyword] => match closest_match(keyword, &["service", "node"])? {
+                // Node names may contain dots.
                 "node" => format!("{}.node", closest(&before.join("."), &self.nodes)?),
                 _ => format!("{}.service", self.correct_service(before)?),
             },

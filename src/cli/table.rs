@@ -21,6 +21,7 @@ pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));
+        // Count characters rather than bytes, as the formatter's padding does.
         cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();

@@ -80,6 +80,7 @@ pub(super) struct StreamEscaper {
 impl StreamEscaper {
     /// Escapes the complete characters so far. Invalid UTF-8 becomes the replacement character.
     pub(super) fn escape_lines(&mut self, bytes: &[u8]) -> String {
+        // Prepend the incomplete character that the previous chunk ended with.
         let mut buffer = std::mem::take(&mut self.partial);
         buffer.extend_from_slice(bytes);
         let mut output = String::with_capacity(buffer.len());

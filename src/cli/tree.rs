@@ -39,8 +39,10 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
         .arg(help());
     let mut arguments: Vec<&Arg> = command.get_arguments().collect();
     arguments.sort_by_key(|argument| argument.get_long());
+    // Position 0 is taken by `-h`.
     let ordered = arguments.into_iter().zip(1..);
     ordered.fold(named, |named, (argument, position)| {
+        // Redeclared as a plain switch, so that completions do not offer a value after it.
         let argument = if is_boolean(argument) {
             Arg::new(argument.get_id().clone())
                 .action(ArgAction::SetTrue)

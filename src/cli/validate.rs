@@ -32,6 +32,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     };
     let config = Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config));
     let config = config.context("Config validation failed")?;
+    // Warnings are printed even with `-quiet`.
     for warning in &config.warnings {
         eprintln!("{warning}");
     }

@@ -158,8 +158,10 @@ impl Program {
         // hold the pipe open.
         let feed = async move {
             drop(stdin.write_all(change.content.as_bytes()).await);
+            // Close the pipe, so that the program sees EOF.
             drop(stdin);
         };
+        // Feed and wait concurrently, since a program that does not read would block the write.
         match drive(program.wait(signals), feed).await {
             WaitOutcome::Exited(status) => {
                 ensure!(status.success(), "Error executing handler: {status}");

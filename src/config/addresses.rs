@@ -19,6 +19,7 @@ pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
 /// Declares a port setting, where -1 means disabled.
 pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
     key_with(name, |it| {
+        // -1 does not fit a `u16`, which turns it into `None`.
         Some(it.integer::<i32>(-1..=65_535)?.try_into().ok())
     })
 }
@@ -37,6 +38,7 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
 pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
     let expected = "a name or address with an optional port as a string";
     let lists = field.list(|it| it.parse(expected, read_targets))?;
+    // A single template may match nothing, but then some other entry must yield a target.
     if !lists.is_empty() && lists.iter().all(Vec::is_empty) {
         return field.reject(format!("address template: {NO_ADDRESS}"));
     }
@@ -52,6 +54,7 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
     }
     let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
     match expand_or_empty(text)? {
+        // Only a template's output is split, so a space in a literal target is an error.
         Cow::Borrowed(plain) => Ok(vec![valid(plain)?]),
         Cow::Owned(addresses) => addresses.split_whitespace().map(valid).collect(),
     }
@@ -93,6 +96,7 @@ const MAX_HOST_BYTES: usize = 253;
 
 fn validate_target(target: &str) -> Result<(), String> {
     let reject = |reason: &str| Err(format!("{target:?} is not a valid join address: {reason}"));
+    // Check this first, because the colons of a bare IPv6 address would look like a port.
     if target.parse::<IpAddr>().is_ok() {
         return Ok(());
     }

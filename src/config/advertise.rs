@@ -48,6 +48,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
         .iter()
         .filter(|(address, _)| address.is_private() || is_shared(*address))
         .collect();
+    // Sorted for `dedup_by_key`, and so that the message is deterministic.
     private.sort();
     // One address on several interfaces is still a single candidate.
     private.dedup_by_key(|(address, _)| *address);

@@ -50,6 +50,8 @@ pub(super) fn assemble(
     flags: &Flags,
 ) -> Result<Config, ConfigError> {
     let values = read(tree).map_err(ConfigError::Values)?;
+    // Build in dependency order: the host settings supply the identity's defaults, and both supply
+    // the components' defaults.
     let mut host = HostSettings::default();
     (values.host)(&mut host);
     let mut identity = host.identity(flags.development)?;
@@ -64,6 +66,7 @@ pub(super) fn assemble(
         recursors::resolve(&config.dns_options.recursors.entries)
             .map_err(|reason| tree.problem("recursors", &reason))?;
     validate_recursors(&config, tree)?;
+    // Built only to validate the DNS options, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;
 
     let certificates = load_tls(&config, tree)?;
@@ -71,8 +74,10 @@ pub(super) fn assemble(
         rpc.tls = certificates.clone().filter(|_| config.tls.accepts_tls());
         rpc.tls_only = config.tls.verify_incoming;
     }
+    // Connect from the bind address, so that servers see the address that they know.
     config.rpc_pool.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
     config.rpc_pool.tls = certificates.filter(|_| config.tls.verifies_servers());
+    // Raft connects to other servers with the same TLS settings as RPC.
     config.raft.tls.clone_from(&config.rpc_pool.tls);
 
     config.flags = flags.clone();
@@ -89,11 +94,13 @@ fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
     if settings == TlsConfig::default() {
         return Ok(None);
     }
+    // Consul's convention for the name in a server's certificate.
     let server_name = format!(
         "server.{}.{}",
         identity.datacenter, config.dns_options.domain
     );
     match Tls::load(&settings, &server_name) {
+        // Report the setting under the spelling that the operator used, so that it has a location.
         Err(TlsError::MissingSetting { setting, lacking }) => {
             let key = tls::configured_key(tree, setting);
             Err(tree.problem(&key, &format!("needs {lacking}")).into())
@@ -107,6 +114,7 @@ fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     let listeners = config.dns_addresses();
     let is_self = |recursor: &&SocketAddr| {
         listeners.iter().any(|own| {
+            // A wildcard listener also receives queries sent to any local address of its family.
             let is_wildcard = own.ip().is_unspecified() && own.is_ipv4() == recursor.is_ipv4();
             let is_local =
                 recursor.ip().is_loopback() || recursor.ip() == config.identity.server_address.ip();

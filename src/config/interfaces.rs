@@ -38,6 +38,7 @@ pub(super) fn all() -> Vec<Interface> {
     found
         .filter_map(|found| {
             Some(Interface {
+                // Skip link-layer entries, which have no IP address.
                 address: address_of(found.address?)?,
                 prefix: found.netmask.and_then(address_of).map_or(0, prefix_length),
                 flags: found.flags,

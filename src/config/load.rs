@@ -133,6 +133,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         }
         merged = merged.merge(prepare(node, &mut warnings));
     }
+    // Report the errors of all files together, so that one run shows them all.
     if !problems.is_empty() {
         return Err(ConfigError::Values(problems));
     }
@@ -152,6 +153,7 @@ const DEFINITION_KEYS: [&str; 5] = ["service", "services", "check", "checks", "w
 /// Fills in settings that an agent would get from other files or flags, so that `tree` can be
 /// validated alone.
 pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
+    // Nothing to fill in: the tree is complete, or it is empty and should fail as it is.
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
     }
@@ -169,6 +171,7 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
         warnings.push(Problem::for_key("data_dir", message));
         r#"{"data_dir": "/nonexistent"}"#
     };
+    // The file's own values override the assumed ones.
     Ok(Node::parse("assumed defaults", defaults)?.merge(tree))
 }
 
@@ -178,6 +181,7 @@ fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     deprecated::rename(&mut node, warnings);
     warnings.extend(node.duplicate_key_warnings());
     warnings.extend(unsupported::ignored_warnings(&node));
+    // Give aliases one name before merging, so that the last file wins under either.
     node.rename_to_alias("ui_config", "enabled", "ui");
     node.rename_to_alias("ui_config", "content_path", "ui_content_path");
     node
@@ -198,6 +202,7 @@ impl Setting {
             SettingValue::Item(text) => node(Value::List(vec![node(Value::Text(text))])),
             SettingValue::Pair(key, text) => node(Value::Text(text)).nest_under(&key),
         };
+        // `ports.dns` becomes `{"ports": {"dns": …}}`, built from the inside out.
         self.key.rsplit('.').fold(leaf, Node::nest_under)
     }
 }
@@ -214,6 +219,8 @@ fn find_files(
             path: path.clone(),
             source,
         };
+        // A file that is named explicitly must have a known format. In a directory, others are
+        // skipped.
         if !fs::metadata(path).map_err(cannot_read)?.is_dir() {
             let path = path.clone();
             match format.or_else(|| Format::from_extension(&path)) {
@@ -238,6 +245,7 @@ fn find_files(
                 found.push((path, format));
             }
         }
+        // Later files win, and `read_dir` returns them in no defined order.
         found.sort_by(|(left, _), (right, _)| left.cmp(right));
         files.extend(found);
     }
@@ -304,6 +312,7 @@ impl ServiceFile {
             _ => Vec::new(),
         };
         let nodes = entries.into_iter().flat_map(|entry| {
+            // Both settings take either one definition or a list.
             let mut node = entry.node;
             node.wrap_in_list();
             match node.value {
@@ -324,6 +333,7 @@ fn read(path: &Path, format: Format) -> Result<Node, ConfigError> {
         path: path.to_owned(),
         source,
     };
+    // Check the size first, so that a wrong path cannot fill the memory.
     let bytes = fs::metadata(path).map_err(cannot_read)?.len();
     if bytes > MAX_FILE_BYTES {
         return Err(ConfigError::Size {

@@ -110,6 +110,7 @@ impl Pool {
 fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
     let mut key = keys::nested::<T>();
     key.reader = Box::new(move |source| {
+        // Selects the second half of setting names such as `retry_join|retry_join_wan`.
         source.is_wan = name == "WAN";
         T::read(source)
     });

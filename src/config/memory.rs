@@ -29,6 +29,7 @@ fn limit_files(groups: &str) -> Vec<PathBuf> {
     let files = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, group) = rest.split_once(':')?;
+        // Lines are `id:controllers:path`. The cgroup v2 line lists no controllers.
         let (root, file) = if controllers.is_empty() {
             ("/sys/fs/cgroup", "memory.max")
         } else if controllers.split(',').any(|name| name == "memory") {

@@ -2,11 +2,53 @@
 //! settings.
 //!
 //! Each component declares its own settings (`document::keys`), and [`Config`] lists the
-//! components. `load` merges files and flags. Consul's settings keep their names, defaults and
-//! meaning; `unsupported` rejects by name those for features that herald does not support.
+//! components. Consul's settings keep their names, defaults and meaning; `unsupported` rejects by
+//! name those for features that herald does not support.
 //!
-//! **Invariant**: a [`Config`] exists only if all its values are valid, so nothing later in the
-//! program needs to validate them again.
+//! # Loading and reloading
+//!
+//! 1. `load` reads files and directories in order, as JSON or HCL, into one `document::Node` whose
+//!    values know their file and line. Flags and `-hcl` fragments override it.
+//! 2. Each component reads its own settings from that tree. Address templates (`template`) select
+//!    among this machine's `interfaces`. All errors are reported together, each with its location.
+//! 3. `assemble` validates what depends on several settings, and `warnings` adds what an operator
+//!    should know.
+//! 4. Services and checks from files go to `local` as one set. It registers what is new, removes
+//!    what the files no longer define, and leaves alone what is unchanged or was registered over
+//!    HTTP.
+//!
+//! SIGHUP, `PUT /v1/agent/reload` and `herald reload` repeat these steps through `agent::reload`.
+//! Everything that can fail runs before the first change, and changed settings that need a restart
+//! are named in the log.
+//!
+//! # Adding a setting
+//!
+//! A setting is one field in the `keys!` block of the component that it controls:
+//!
+//! ```text
+//! /// Maximum number of bytes retained from a check's output.
+//! max_output_bytes: usize = 4_096
+//!     => integer("check_output_max_size", 1..=1_048_576)
+//!         .reloads()
+//!         .shown("CheckOutputMaxSize"),
+//! ```
+//!
+//! That declares its meaning, default and range, that it can be reloaded, and its name in
+//! `/v1/agent/self`. Then:
+//!
+//! 1. Remove the setting from `unsupported` if it is listed there.
+//! 2. For a flag, add a row in `cli/agent/options.rs`.
+//! 3. If it is the component's first setting with `reloads()`, pass the component its new settings
+//!    in `agent/reload.rs`.
+//! 4. Run `HERALD_WRITE_DOCS=1 cargo test --lib reference`. The doc comment becomes the setting's
+//!    text in `docs/configuration.md`, so write it for an operator. Without the variable, these
+//!    tests fail if a page is out of date.
+//!
+//! # Invariants
+//!
+//! - A [`Config`] exists only if all its values are valid, so nothing later in the program needs to
+//!   validate them again.
+//! - A configuration is applied whole or not at all, both at startup and on a reload.
 
 mod addresses;
 mod advertise;
@@ -239,6 +281,7 @@ impl Config {
     /// Hands DNS and HTTP the inherited `sockets` that match their listen addresses, and closes the
     /// rest.
     pub fn adopt_sockets(&mut self, mut sockets: InheritedSockets) {
+        // DNS listens on both UDP and TCP; HTTP only on TCP.
         let datagrams = self.dns_addresses();
         let listeners = [datagrams.as_slice(), &self.http.listen].concat();
         let workers = self.dns.as_ref().map_or(0, dns::Config::worker_count);
@@ -279,6 +322,7 @@ impl Config {
         let Some(directory) = directory.filter(|_| self.dns.is_some()) else {
             return Ok(());
         };
+        // The DNS settings validate the zones' origins against the agent's own domains.
         let mut answers = self.dns_options.clone();
         answers.static_zones = dns::StaticZones::load(directory)?.origins().to_vec();
         dns::Settings::new(answers)?;

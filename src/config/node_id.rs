@@ -47,6 +47,7 @@ pub struct NodeIdFileError {
 pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
     let path = file_path(data_dir);
     let id = id.to_string();
+    // Do not rewrite the file on every start.
     if fs::read_to_string(&path).is_ok_and(|saved| saved.trim() == id) {
         return Ok(());
     }

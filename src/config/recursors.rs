@@ -31,6 +31,7 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
         _ => (text, None),
     };
     let number = match port {
+        // `domain` is the service name of port 53, which Go accepts.
         None | Some("domain") => DNS_PORT,
         Some(port) => {
             let number = port.parse().ok().filter(|number| *number > 0);
@@ -39,6 +40,7 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
     };
     let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
     let host = match bare.unwrap_or(host) {
+        // As in Go, `:54` has the wildcard address as its host.
         "" => "0.0.0.0",
         host => host,
     };

@@ -21,6 +21,7 @@ impl RestartKeys {
 
     /// Returns the settings whose value differs in `newer`, sorted by name.
     pub fn needing_restart<'a>(&'a self, newer: &'a Self) -> Vec<&'a str> {
+        // Use the keys of both, so that added and removed settings count as changed.
         let keys = self.0.keys().merge(newer.0.keys()).dedup();
         let changed = keys.filter(|key| self.0.get(*key) != newer.0.get(*key));
         changed.map(String::as_str).collect()
@@ -31,6 +32,7 @@ impl RestartKeys {
             let path = format!("{prefix}{}", entry.key.to_ascii_lowercase());
             match entry.node.value {
                 _ if reloadable.contains(&&*path) => {}
+                // `null` is the same as an absent setting.
                 Value::Null => {}
                 Value::Object(_) => self.collect(&format!("{path}."), &entry.node, reloadable),
                 _ => drop(self.0.insert(path, entry.node.to_json())),

@@ -50,6 +50,7 @@ fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
 
 /// Warns about an even server count, which tolerates no more failures than one server fewer.
 fn even_server_count(expect: u32) -> Option<String> {
+    // 0 means that `bootstrap_expect` is not set.
     let less = expect.checked_sub(1)?;
     let more = expect.saturating_add(1);
     match expect {
@@ -105,6 +106,7 @@ fn remote_exec_enabled(config: &Config) -> Option<String> {
 fn unprotected_cluster(config: &Config) -> Option<String> {
     let lan = &config.gossip.lan;
     let reachable = !(lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback());
+    // A saved keyring encrypts gossip even without the `encrypt` setting.
     let has_keys = || lan.keyring_file.as_deref().is_some_and(Path::exists);
     let protected = config.tls.verify_incoming || config.gossip.encrypt.is_some() || has_keys();
     (config.identity.server && reachable && !protected).then(|| {
@@ -143,6 +145,7 @@ fn exposed_gossip_key(tree: &Node) -> Option<String> {
              it: write it to a file and give -encrypt @file."
                 .to_owned(),
         ),
+        // The key is written inline, so the configuration file itself must be protected.
         None => exposed_file(Path::new(source), what),
     }
 }
@@ -159,6 +162,7 @@ fn is_world_readable(path: &Path) -> bool {
     let allows = |path: &Path, bit: u32| {
         fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & bit != 0)
     };
+    // Resolve links and relative paths, so that the real parent directories are checked.
     let Ok(path) = path.canonicalize() else {
         return false;
     };

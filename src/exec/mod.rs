@@ -72,6 +72,7 @@ impl JobLocation {
 
     /// Parses `key` into a node and a reply. Returns `None` for any other key.
     pub(crate) fn parse_reply_key<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
+        // Split from the right, so that a node named `out` is not mistaken for the output folder.
         match key.strip_prefix(&self.key_prefix())?.rsplit_once('/')? {
             (node, "ack") => Some((node, Reply::Ack)),
             (node, "exit") => Some((node, Reply::Exit)),

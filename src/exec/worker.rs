@@ -128,19 +128,24 @@ impl Worker {
     async fn run(&self, payload: &[u8]) -> Result<i32, JobError> {
         let location: JobLocation = serde_json::from_slice(payload)?;
         let entry = self.kv.get(&location.job_key(), None).await?.content;
+        // The job key is deleted with the caller's session.
         let job: Job = serde_json::from_slice(&entry.ok_or(JobError::CallerGone)?.value)?;
         let ack = location.reply_key(self.node.as_str(), Reply::Ack);
+        // An event can be delivered twice, but its command must not run twice.
         if self.kv.get(&ack, None).await?.content.is_some() {
             return Err(JobError::AlreadyStarted);
         }
         self.reply(&location, Reply::Ack, &[]).await?;
         let code = match launch(&job) {
+            // `_script` keeps the script file in place until the program has exited.
             Ok((program, _script)) => {
                 let heartbeat_interval =
+                    // The interval comes from the caller, so bound it.
                     Duration::from_nanos(job.wait).clamp(FLUSH_DELAY, MAX_HEARTBEAT_INTERVAL);
                 self.stream_output(program, &location, heartbeat_interval)
                     .await?
             }
+            // Report a failure to start as output, so that the caller sees the reason.
             Err(reason) => {
                 let line = reason + "\n";
                 self.reply(&location, Reply::Output(0), line.as_bytes())
@@ -172,6 +177,7 @@ impl Worker {
                 };
                 match event.map_err(JobError::Program)? {
                     ProcessEvent::Exited(status) => code = Some(status.code().unwrap_or(SIGNALLED)),
+                    // Keep reading past the limit, or the program would block on a full pipe.
                     ProcessEvent::Output(_) if remaining == 0 => {}
                     ProcessEvent::Output(bytes) => {
                         chunk.extend(bytes.iter().take(remaining));
@@ -184,6 +190,7 @@ impl Worker {
                     }
                 }
             }
+            // An empty chunk is a heartbeat, which is unnecessary once the program has exited.
             if code.is_none() || !chunk.is_empty() {
                 self.reply(location, Reply::Output(number), &chunk).await?;
             }
@@ -236,6 +243,7 @@ impl ScriptFile {
             .create_new(true)
             .mode(0o700)
             .open(&path)?;
+        // Create the guard first, so that the file is removed if the write fails.
         let script = Self(path);
         file.write_all(&content)?;
         Ok(script)

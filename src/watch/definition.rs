@@ -51,6 +51,7 @@ impl WatchDefinition {
 
     fn read(field: &mut Field<'_>) -> Option<Self> {
         let (selection, handler) = field.object(|it| (read_selection(it), RawHandler::read(it)))?;
+        // Validate both before returning, so that both errors are reported.
         let subject = field.ok_or_reject(selection.validate(""));
         let handler = field.ok_or_reject(handler.validate());
         Some(Self {
@@ -68,6 +69,7 @@ fn read_selection(fields: &mut Fields<'_>) -> WatchOptions {
         key: fields.get("key"),
         prefix: fields.get("prefix"),
         service: fields.get("service"),
+        // A single tag may be written without a list.
         tags: fields.get_with("tag", |field| match field.node.value {
             Value::Text(_) => Some(vec![field.non_empty()?.get()?]),
             _ => field.get(),
@@ -139,7 +141,7 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
     Ok(Handler::Request(http, timeout))
 }
 
-/// Returns `default` if `given` is zero, which means unset.
+/// Returns `default` if `configured` is zero, which means unset.
 fn or_default(given: Duration, default: Duration) -> Duration {
     if given.is_zero() { default } else { given }
 }

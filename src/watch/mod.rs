@@ -87,6 +87,7 @@ impl Watches {
     /// Starts the new definitions, and stops the watches that are no longer defined.
     pub fn load(&self, definitions: &[WatchDefinition]) {
         let mut running = self.running.lock();
+        // Whatever remains in `before` is dropped on return, which stops those watches.
         let mut before = mem::take(&mut *running);
         for definition in definitions {
             running.push(match before.iter().position(|(it, _)| it == definition) {

@@ -189,6 +189,7 @@ impl Subject {
             client.timeout += BLOCKING_WAIT + BLOCKING_WAIT / 16;
         }
         let path = with_query(path, &parameters);
+        // Keep the JSON as sent, so that handlers see every field in the agent's order.
         let (headers, content): (_, Box<RawValue>) = client.read(Method::GET, &path, "").await?;
         let index = headers.get("x-consul-index");
         let index = index.and_then(|value| value.to_str().ok()?.parse().ok());

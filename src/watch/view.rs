@@ -77,14 +77,17 @@ impl Watcher {
         let Indexed { index, content } = read.await?;
         let content = compact_json(&content);
         let changed = self.last.is_none() || index != self.index;
+        // A new index does not imply new content, so compare that too.
         let changed = changed && self.last.as_ref() != Some(&content);
         // An index that went backwards belongs to another history, so start over. Event indexes are
         // unordered.
         let went_back = index < self.index && !self.subject.is_events();
+        // Index 0 does not block, so use at least 1 to avoid a busy loop.
         self.index = if went_back { 0 } else { index.max(1) };
         if !changed {
             return Ok(None);
         }
+        // Event handlers receive only the new events; all others receive the whole state.
         let update = match &self.last {
             Some(last) if self.subject.is_events() => match new_events(last, &content)? {
                 // The agent has only dropped old events.

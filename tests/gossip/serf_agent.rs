@@ -21,7 +21,7 @@ const SERF_TIMEOUT: Duration = Duration::from_secs(40);
 /// A running serf agent, killed on drop.
 struct SerfAgent {
     process: Process,
-    /// The gossip address; `commands` is the RPC address.
+    /// The gossip address; `rpc` is the RPC address.
     gossip: SocketAddr,
     commands: SocketAddr,
     directory: Directory,

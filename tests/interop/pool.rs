@@ -249,7 +249,6 @@ async fn calls_fail_when_the_server_is_killed_and_resume_when_it_returns() {
         assert_eq!(error.to_string(), refused);
         fixture.server.restart().await;
         fixture.wait_for_leader().await;
-        // herald's catalog is in memory.
         fixture.register("web1").await;
         assert_eq!(fixture.web().await.1, 1);
     }

@@ -191,7 +191,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deregisters the nodes of [`crate::agent::run_registration`], and waits until no server has a
+    /// Deregisters the nodes of [`crate::agent::registration`], and waits until no server has a
     /// service whose name starts with `prefix`.
     async fn clear(&self, prefix: &str) -> Result<()> {
         // The load before may have cost the cluster its leader.

@@ -53,12 +53,15 @@ impl Caches {
             is_polled,
         });
         let is_hit = views.responses.subscribe(&read).is_some();
+        // Index 0 means that the caller does not want to block.
         let min_index = context.index.filter(|index| *index > Index::ZERO);
         // An evicted blocking query returns and is sent again. If it then evicted another, the two
         // would keep displacing each other.
         if !is_hit && min_index.is_some() && !views.responses.has_capacity() {
             return Ok(None);
         }
+        // Only a failed read is the caller's error. If the view merely could not be started, the
+        // subscription below fails and the read bypasses the cache.
         if let Err(ViewError::Read(error)) = views.fetch(ViewKey::Read(Arc::clone(&read))).await {
             return Err(error);
         }
@@ -79,10 +82,12 @@ impl Caches {
                     drop(versions.wait_for(|it| it.index != min_index).await);
                 }
             };
+            // A timeout is not an error: a blocking query then returns the unchanged response.
             drop(timeout(config.jittered_wait(context), change).await);
         }
         let response = versions.borrow().clone();
         let meta = ReadMeta {
+            // The age marks a cache hit. A response that was just fetched has none.
             cache_age: is_hit.then(|| views.responses.age(&read, &response)),
             ..ReadMeta::from(decode::<QueryMeta<'_>>(&response.body)?)
         };
@@ -90,6 +95,7 @@ impl Caches {
     }
 
     async fn views_for(&self, config: &Config, context: &RequestContext) -> Option<Views> {
+        // The cache is opt-in (`?cached`), and never holds the rows of a cluster peer.
         if context.cache.is_none() || context.peer.is_some() {
             return None;
         }

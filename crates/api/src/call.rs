@@ -151,6 +151,7 @@ impl Api {
         };
         async move {
             let mut method = method?;
+            // Authorize before blocking, so that a denied caller fails immediately.
             self.authorize(context, &method.required_permissions())?;
             let (mut source, meta) = match route {
                 Ok(Route::Local(server)) => {
@@ -176,6 +177,7 @@ impl Api {
             }
             // Authorize again: the token may have been revoked during the wait.
             let permissions = self.authorize(context, &method.required_permissions())?;
+            // A forwarded response was already checked by the server that produced it.
             if let RowSource::State(state) = &source {
                 method.check_state(state, &*permissions)?;
             }
@@ -192,7 +194,7 @@ impl Api {
     }
 
     /// Serves a read from the cache, or else forwards it. If all servers of a datacenter have
-    /// failed, `remote` is an error, but the response may still be cached.
+    /// failed, the first argument is an error, but the response may still be cached.
     async fn read_remote<M: Read>(
         &self,
         remote: Result<Arc<Forwarder>, MethodError>,
@@ -203,6 +205,8 @@ impl Api {
         let cached = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
+        // The cache holds the server's response as is, which is of no use if the selection has to
+        // be evaluated here.
         if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
             && let Some((response, meta)) = cached.await?
         {
@@ -253,6 +257,7 @@ impl Api {
                 .datacenter
                 .clone()
                 .filter(|_| M::ROUTED_BY_DATACENTER),
+            // A lookup must work without a leader.
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
@@ -293,6 +298,7 @@ impl Api {
         if !self.is_remote(context) {
             return Ok(());
         }
+        // Route first, so that an unknown datacenter gets Consul's usual error.
         self.route(context)?;
         let datacenter = self.config.target_datacenter(context);
         Err(MethodError::Invalid(format!(
@@ -374,6 +380,7 @@ impl Api {
             on_contact: Arc::new(on_contact),
         };
         let views = Views::start(views::Config::default(), start, metrics, tasks);
+        // The same views serve `?cached` reads.
         self.caches.local.get_or_init(|| views.clone());
         Some(views)
     }
@@ -488,6 +495,7 @@ async fn forward_read<M: Read>(
 ) -> Result<(RowSource, ReadMeta), MethodError> {
     // Consul's servers cannot evaluate this selection, so fetch all instances and evaluate it here.
     if method.needs_full_catalog_from_consul() && remote.has_consul_servers() {
+        // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
         let mut watches_checks = false;
         for scope in method.scopes(&State::default()) {
             watches_checks |= scope.into() == Scope::from(WatchKey::Checks);

@@ -113,6 +113,7 @@ impl Capacity {
         reader: &Reader,
         operations: &mut [store::Operation],
     ) -> Result<Vec<CapacityPermit>, TableFullError> {
+        // Collect the writes by table, so that each limit is checked against the command's total.
         let (mut registrations, mut keys, mut permits) = (Vec::new(), Vec::new(), Vec::new());
         for operation in operations {
             match operation {
@@ -134,6 +135,7 @@ impl Capacity {
         }
         let state = reader.state();
         permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
+        // Deletions and updates that add no bytes need no permit, even in a full table.
         if let bytes @ 1.. = keys.iter().map(|it| state.kv.growth(it)).sum::<u64>() {
             permits.push(self.kv.admit(reader, bytes, "key")?);
         }
@@ -146,6 +148,7 @@ impl Capacity {
         catalog: &Catalog,
         registrations: &mut [&mut Registration],
     ) -> Result<Option<CapacityPermit>, TableFullError> {
+        // With any new entry, charge the full size of all registrations as an upper bound.
         if let Some(entry) = registrations
             .iter()
             .find_map(|it| first_new_entry(catalog, it))
@@ -204,6 +207,7 @@ impl TableBudget {
         entry: &str,
     ) -> Result<CapacityPermit, TableFullError> {
         let before = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
+        // Create the permit first, so that a rejection releases the reservation by dropping it.
         let permit = CapacityPermit {
             budget: Arc::clone(self),
             bytes,
@@ -273,6 +277,7 @@ fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
                     ..stored.check.clone()
                 };
             }
+            // An existing check with the same status carries no status change to preserve.
             Some(_) => {}
             None => check.notes = truncate(&check.notes, REASON_BYTES).into(),
         }
@@ -280,6 +285,7 @@ fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
 }
 
 fn truncate(text: &str, max_bytes: usize) -> &str {
+    // Cut at a character boundary: slicing inside a character would panic.
     let end = (0..=max_bytes).rfind(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
 }

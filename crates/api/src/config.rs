@@ -62,6 +62,7 @@ impl Config {
     /// Returns the wait time that a blocking query requests, with the default and the maximum
     /// applied.
     pub(super) fn wait_time(&self, context: &RequestContext) -> Duration {
+        // As in Consul, a zero wait means the default.
         let requested = context.wait.filter(|wait| !wait.is_zero());
         requested
             .unwrap_or(self.default_query_time)

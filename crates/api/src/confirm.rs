@@ -67,6 +67,7 @@ impl Api {
         for replica in self.replicas() {
             waits.push(confirm(replica));
         }
+        // Wait concurrently, so that one slow server does not use up the others' deadline.
         let outcomes = join_all(waits).await;
         // Allow for client agents that have just read the service and wait before reading it again.
         sleep_until(deadline.min(clock::now() + 2 * MIN_READ_INTERVAL)).await;
@@ -99,14 +100,17 @@ impl Replica<'_> {
         id: &CheckId,
         is_present: bool,
     ) {
+        // A stale read makes each server respond from its own state, not the leader's.
         let mut context = RequestContext {
             token: caller.token.clone(),
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
+        // No deadline here: the caller cancels this future.
         loop {
             match self.read_check(&context, node, id).await {
                 Ok((has_check, _)) if has_check == is_present => return,
+                // Not applied yet: block until the node's checks change again.
                 Ok((_, index)) => context.index = Some(index),
                 Err(error) => {
                     tracing::debug!("{} does not confirm check {id}: {error}", self.address());
@@ -144,6 +148,7 @@ impl Replica<'_> {
                     .await?;
                 let reply: NodeChecksReply<'_> = decode(&bytes)?;
                 let mut checks = reply.checks.iter().flatten();
+                // Compare the IDs anyway, because the filter may be empty.
                 let has_check = checks.any(|check| check.id.eq_ignore_ascii_case(id.as_str()));
                 Ok((has_check, ReadMeta::from(reply.meta).index))
             }

@@ -133,18 +133,22 @@ impl WanRouter {
             return routes;
         }
         let mut found = addresses_by_datacenter(&members);
+        // Calls within the local datacenter never go through the WAN pool.
         found.remove(&self.config.datacenter);
         for datacenter in found.keys() {
             let peer = routes.datacenters.entry(datacenter.clone());
             peer.or_insert_with(|| self.new_datacenter(datacenter));
         }
         routes.datacenters.retain(|datacenter, peer| {
+            // A datacenter that is no longer listed gets an empty server list.
             let new = found.remove(datacenter).unwrap_or_default();
             if new != peer.addresses {
                 peer.remote.servers.set_consul(new.has_consul);
                 peer.remote.servers.set(&new.alive, &new.failed);
                 peer.addresses = new;
             }
+            // Retain an empty entry while its forwarder is in use, so that the users get the new
+            // addresses if the datacenter returns.
             peer.remote.server_count() > 0 || Arc::strong_count(&peer.remote) > 1
         });
         routes.members = members;
@@ -172,6 +176,7 @@ fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAdd
         .iter()
         .filter(|it| is_listed(it))
         .filter_map(tags::Server::from_member);
+    // Sort, so that unchanged addresses compare equal to the previous list.
     let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
     let mut found: BTreeMap<_, ServerAddresses> = BTreeMap::new();
@@ -203,6 +208,7 @@ pub(super) fn sorted_by_distance(
         let Some(Ok(datacenter)) = member.tags.get("dc").map(|name| name.parse()) else {
             continue;
         };
+        // A server without a coordinate counts as farthest.
         let distance = distance(&member.name).unwrap_or(Duration::MAX);
         found.entry(datacenter).or_default().push(distance);
     }
@@ -219,6 +225,7 @@ pub(super) fn sorted_by_distance(
         let is_close = |it: &Duration| *distance <= it.saturating_add(*it / 5 + DISTANCE_TOLERANCE);
         *distance = *nearest.insert(nearest.filter(is_close).unwrap_or(*distance));
     }
+    // Within a group of equal distances, this sorts by name.
     others.sort_unstable();
     let others = others.into_iter().map(|(_, datacenter)| datacenter);
     std::iter::once(local).chain(others).collect()

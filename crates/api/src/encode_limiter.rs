@@ -70,6 +70,7 @@ impl EncodeLimiter {
         rows: usize,
         encode: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EncodeLimitError> {
+        // For a small response, switching threads would cost more than encoding it.
         if rows <= MAX_INLINE_ROWS {
             return Ok(encode());
         }

@@ -43,6 +43,7 @@ impl Api {
                 Resource::SERVICE.read(""),
             ],
         )?;
+        // Clear the index, so that the read never blocks.
         let context = RequestContext {
             index: None,
             ..context.clone()
@@ -79,10 +80,14 @@ impl Api {
             )?;
             return Ok(server.commit(context, operations).await?.0);
         }
+        // The agent RPC has no ownership operation, so the node ID is sent with each deregistration
+        // instead.
         let node_id = operations.iter().find_map(|operation| match operation {
             Operation::CheckOwnership(_, id) => Some(*id),
             _ => None,
         });
+        // Calls within a batch run concurrently. Batches run in sequence, which preserves the order
+        // of changes to one entry.
         let mut rest = &operations[..];
         while !rest.is_empty() {
             let batch;
@@ -134,6 +139,7 @@ fn independent_prefix_len(operations: &[Operation]) -> usize {
     let mut nodes: HashSet<NodeName> = HashSet::new();
     for (count, operation) in operations.iter().enumerate() {
         let touched = touched_entries(operation);
+        // A change to a whole node conflicts with any other change on that node.
         let conflicts = |(node, entry): &EntryKey| match entry {
             None => nodes.contains(node),
             Some(_) => {
@@ -142,6 +148,7 @@ fn independent_prefix_len(operations: &[Operation]) -> usize {
             }
         };
         if count == MAX_IN_FLIGHT || touched.iter().any(conflicts) {
+            // Take at least one operation, or the caller would loop forever.
             return count.max(1);
         }
         nodes.extend(touched.iter().map(|(node, _)| node.clone()));
@@ -164,9 +171,11 @@ fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
                 .collect();
             for it in &registration.checks {
                 touched.push((node(), check(it.id.as_str())));
+                // A service's check must stay in order with changes to the service itself.
                 let owner = it.service_id.as_ref();
                 touched.extend(owner.map(|id| (node(), service(id.as_str()))));
             }
+            // Without a service or checks, the registration changes the node itself.
             if touched.is_empty() {
                 touched.push((node(), None));
             }

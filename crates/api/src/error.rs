@@ -111,6 +111,7 @@ impl MethodError {
     /// Classifies an error message received from a server.
     pub(super) fn from_server(text: &str) -> Self {
         let inner = strip_hop_prefixes(text);
+        // Callers match on these errors, so restore their variants instead of wrapping the message.
         if inner == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
         }
@@ -129,6 +130,7 @@ impl MethodError {
             false if has("No cluster leader") => RemoteError::Unavailable,
             false => RemoteError::Failed,
         };
+        // Add this hop's prefix, as a Consul agent does.
         kind(format!("{HOP_PREFIX}{text}")).into()
     }
 
@@ -194,6 +196,7 @@ fn strip_hop_prefixes(mut text: &str) -> &str {
 /// does when its leader is dead.
 pub(super) fn is_forwarding_failure(text: &str) -> bool {
     let inner = strip_hop_prefixes(text);
+    // A bare `EOF` counts only behind a hop prefix: the server's own outgoing call was cut off.
     inner.starts_with(UNREACHABLE_PREFIX) || (inner != text && inner == "EOF")
 }
 
@@ -217,9 +220,11 @@ impl From<CallerError> for MethodError {
         match error {
             CallerError::NoServers => Self::NoServers,
             CallerError::Call(CallError::Remote(text)) => Self::from_server(&text),
+            // The request was never sent, so no state changed.
             CallerError::Call(error @ CallError::Connect { .. }) => {
                 RemoteError::Unavailable(error.to_string()).into()
             }
+            // The request may have reached the server, so a write may have been applied.
             CallerError::Call(error @ (CallError::Broken(_) | CallError::Deadline(_))) => {
                 RemoteError::Failed(error.to_string()).into()
             }

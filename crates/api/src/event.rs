@@ -25,6 +25,7 @@ pub(super) async fn fire(lan: &Pool, name: &str, payload: &[u8]) -> Result<(), E
     if name.is_empty() {
         return Err(EventError::MissingName);
     }
+    // The prefix distinguishes user events from Consul's internal serf events.
     let name = format!("{EVENT_PREFIX}{name}");
     let fired = lan.fire_event(&name, payload, false).await;
     fired.map(drop).map_err(EventError::Pool)

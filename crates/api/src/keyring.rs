@@ -96,6 +96,7 @@ impl Api {
                 None => None,
             }
         };
+        // Only a server can reach remote datacenters; a client agent skips them.
         let server = self.server().ok().filter(|_| !options.lan_only);
         let others = server.iter().flat_map(|server| {
             // The first datacenter is the local one, whose pool is queried directly.
@@ -105,6 +106,8 @@ impl Api {
             })
         });
         let others = join_all(others.collect::<Vec<_>>());
+        // Each query may wait for unresponsive members until it times out, so run them
+        // concurrently.
         let (wan, lan, others) = tokio::join!(query_wan, query(&membership.lan), others);
         let result = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
         let wan = wan.map(|report| result(true, report));
@@ -129,6 +132,8 @@ impl Server {
             ..context.clone()
         };
         let queried = async {
+            // Requests and responses contain gossip keys, so never exchange them with an unverified
+            // peer.
             if !self
                 .wan_router
                 .as_ref()
@@ -139,11 +144,14 @@ impl Server {
             let remote = self.remote(&datacenter)?;
             let bytes = remote.write(&context, KEYRING_OPERATION, &request).await?;
             let responses = decode::<KeyringReply<'_>>(&bytes)?.responses;
+            // The WAN pool is shared and was already queried from here, so only the LAN result is
+            // new.
             let lan = responses.into_iter().find(|response| !response.wan);
             result
                 .fill_from_response(lan.ok_or(MethodError::invalid("its server queried no pool"))?);
             Ok(())
         };
+        // Report the failure in this datacenter's result, so that the others are still returned.
         if let Err(error) = queried.await {
             result.error = Some(error.to_string());
         }
@@ -160,6 +168,7 @@ fn encode_request(operation: &KeyOperation, options: KeyQueryOptions) -> Vec<u8>
         KeyOperation::Remove(key) => ("remove", key),
     };
     encode(&KeyringRequest {
+        // Tells the remote server to query only its own LAN pool.
         forwarded: true,
         key: BASE64.encode(key).into(),
         operation: name.into(),
@@ -247,6 +256,7 @@ impl PoolKeys {
             .iter()
             .filter(|(_, reply)| !reply.success)
             .count();
+        // As in serf, explicit failures take precedence over missing responses.
         self.error = match report.responses.len() {
             _ if failures > 0 => Some(format!("{failures}/{queried} nodes reported failure")),
             responded if responded != queried => {
@@ -255,6 +265,8 @@ impl PoolKeys {
             _ => None,
         };
         for (name, reply) in report.responses {
+            // A successful response can carry a message too, for example about a truncated key
+            // list.
             if !reply.message.is_empty() {
                 self.messages.insert(name, reply.message);
             }

@@ -1,18 +1,41 @@
 //! The API of the replicated state. Each method is defined once and serves HTTP clients, agents and
 //! other servers.
 //!
-//! - `methods` lists the methods, one module per group; `method` defines their three traits.
-//! - `call` is the single entry point: route by datacenter, authorize, ensure consistency, block,
-//!   read, redact.
-//! - `server` executes a call on a server; `forward` sends it to a server from a client agent, or
-//!   to one of the remote `datacenters`.
-//! - `wire` defines requests and rows for msgpack and JSON; `rpc` serves the agent RPC.
-//! - `confirm` checks that every server has applied a change.
-//! - `views` caches the names that DNS looks up on a client agent or in a remote datacenter;
-//!   `cache` serves `?cached` reads from them.
+//! A method implements `Read`, `Write` or `Lookup`. Its requests and rows are `record!` types from
+//! `wire`, which encode as msgpack for the agent RPC and as JSON for HTTP. To add one, define it in
+//! a module of `methods` and list it in the table there.
 //!
-//! **Invariant**: no method returns rows or changes state before the [`Authorizer`] has been
-//! consulted.
+//! # Reads
+//!
+//! 1. The HTTP layer, or `RpcService` on port 8300, decodes the request and calls `Api::read`.
+//! 2. `Read::new` validates it, and `Api::route` decides whether it runs here or is forwarded.
+//! 3. The `Authorizer` resolves the token, which must have the method's required permissions.
+//! 4. On a server, `Server::blocking_query` ensures the requested consistency, then waits until one
+//!    of the method's scopes changes, the wait times out or the leader is lost. A `Forwarder`
+//!    instead sends the request to a server, and to the next if that one fails.
+//! 5. The token is checked again. `ReadResponse` selects and redacts the rows. They borrow from the
+//!    state, so it passes them to the transport's encoder one at a time.
+//!
+//! # Writes
+//!
+//! A write is routed the same way and authorized on the server. `Server::commit` restricts it to
+//! the operation kinds that all servers support, reserves its memory in `Capacity` and proposes it
+//! to Raft. A forwarded write is retried only if it cannot have been applied. For a drain,
+//! `Api::confirm_check` then waits until every live server has applied the change.
+//!
+//! # Client agents and remote datacenters
+//!
+//! `views` is the partial catalog from which DNS answers there: a name is read once and then
+//! watched with blocking queries. It also serves `?cached` reads. A client agent reaches other
+//! datacenters through its own servers, whose `WanRouter` has a `Forwarder` for each.
+//!
+//! # Invariants
+//!
+//! - No method returns rows or changes state before the [`Authorizer`] has been consulted.
+//! - A read that is not stale returns within 2 s of its server losing the leader.
+//! - A call crosses the WAN at most once, and a silent datacenter delays no local read.
+//! - Session TTLs and lock-delays are timed on the leader, not in the log. Each new leader restarts
+//!   them in full, so none is shorter than promised.
 
 mod authorize;
 mod cache;

@@ -47,6 +47,7 @@ impl RpcService {
         if context.datacenter.is_none() {
             return Err(MethodError::NoPathToDatacenter.into());
         }
+        // Only the error matters here: it rejects an unknown datacenter.
         self.api.route(&context)?;
         Ok(context)
     }
@@ -74,6 +75,8 @@ impl RpcService {
 pub(super) const fn read<M: Read>() -> MethodEntry {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
+            // `read` does not borrow the request, so the block frees it before a blocking query
+            // waits.
             let context;
             let response = {
                 let request = decode(call)?;
@@ -106,6 +109,7 @@ pub(super) const fn write<M: Write>() -> MethodEntry {
 pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
+            // A lookup such as `Status.Ping` may be sent without a header.
             let context = methods.context_from_header(decode(call).unwrap_or_default(), call)?;
             Ok(encode(&methods.api.lookup::<M>(&context).await?))
         })
@@ -134,6 +138,7 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     meta.collect_fields(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
     let mut writer = Writer::old(&mut out);
+    // One extra entry for the rows.
     writer.map(fields.len() + 1);
     wire::record::write_pairs(before, &mut writer);
     writer.string(M::FIELD);

@@ -134,6 +134,7 @@ impl Server {
         if !meta.known_leader {
             wait = wait.min(LEADERLESS_WAIT.mul_f64(rand::rng().random_range(1.0..2.0)));
         }
+        // Index 0 means that the caller does not want to block.
         let mut min_index = context.index.filter(|index| *index > Index::ZERO);
         loop {
             // Subscribe before loading the state, or a change between the two would be missed.
@@ -141,6 +142,7 @@ impl Server {
             let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
             let state = self.reader.state();
             let indexes = scopes.iter().map(|scope| state.index_of(scope));
+            // Never report 0: clients would take it for "no index" and stop blocking.
             let index = indexes.max().unwrap_or(Index(1));
             let Some(last) = min_index.filter(|last| index <= *last) else {
                 return Ok((state, ReadMeta { index, ..meta }));
@@ -150,6 +152,7 @@ impl Server {
             let is_ahead = || last > self.reader.applied().max(Index(1));
             let was_ahead = is_ahead();
             let limit = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
+            // Measure from the original start, so that wake-ups do not extend the wait.
             let deadline = start + wait.min(limit);
             let is_done = tokio::select! {
                 biased;
@@ -165,6 +168,7 @@ impl Server {
             if is_done {
                 // A response after a long wait must be as consistent as an immediate one.
                 meta = self.ensure_consistency(context.consistency).await?;
+                // Without a minimum index, the next iteration returns the current state.
                 min_index = None;
             }
         }
@@ -179,8 +183,12 @@ impl Server {
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest = self.newest_kind.load(Ordering::Relaxed);
         let command = Command::new(rand::rng().random(), operations);
+        // Add the failover rows that the registrations imply, then fit the command to the oldest
+        // server: every server must be able to apply every log entry.
         let mut command = failover::with_policies(command).downgrade_to(newest)?;
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
+        // The permits travel with the proposal, so the bytes stay reserved even if the caller gives
+        // up.
         match self
             .raft
             .propose_with_guard(context, command, permits)
@@ -253,6 +261,7 @@ impl Server {
         if consistency != Consistency::Stale {
             self.raft.wait_until_fresh(consistency).await?;
         } else if status.has_state(self.raft.id()) {
+            // A stale read does not wait. It reports how old the state may be instead.
             meta.known_leader = status.leader.is_some() && !status.leader_lost;
             meta.last_contact = status.last_contact(clock::now()).unwrap_or(NO_CONTACT);
         } else {
@@ -270,6 +279,7 @@ impl From<QueryMeta<'_>> for ReadMeta {
             // Clients treat 0 as "no index" and would never block.
             index: Index(meta.index.max(1)),
             known_leader: meta.known_leader,
+            // A negative duration from a peer counts as zero.
             last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
             cache_age: None,
         }

@@ -1,4 +1,14 @@
-//! Shared building blocks.
+//! Building blocks that the other herald crates share. None of them knows about the catalog.
+//!
+//! - `activation`: sockets inherited from systemd, and readiness notification.
+//! - `clock`: the only access to the monotonic and wall clocks.
+//! - `conn_limit`: limits on connections and memory, in total and per client address.
+//! - `document`: typed reading of configuration files and request bodies, and the `keys!` macro.
+//! - `log`: log formatting, file rotation, live monitors and rate limiting.
+//! - `metrics`: the metrics registry and the Prometheus text format.
+//! - `msgpack`: a bounded reader and a writer for the msgpack dialects of Go agents.
+//! - `task`: spawning, cancelling and joining tasks and threads.
+//! - `tls`: certificates, trust roots and TLS configuration for RPC, checks and the CLI.
 
 pub mod activation;
 pub mod clock;

@@ -89,6 +89,7 @@ impl Tasks {
     /// finished in time.
     pub async fn stop(&self, limit: Duration) -> bool {
         self.stop.cancel();
+        // `TaskTracker::wait` completes only once the tracker is closed.
         self.tracker.close();
         let threads = std::mem::take(&mut *self.lock());
         let (joined, all_joined) = mpsc::sync_channel(1);

@@ -117,6 +117,7 @@ impl FromStr for HttpAddress {
             _ => (bare, HTTP_PORT),
         };
         let target = Target::new(host, port);
+        // Allow only what occurs in host names and IP addresses; `%` starts an IPv6 zone.
         let allowed = |letter: char| letter.is_ascii_alphanumeric() || ".:-_%".contains(letter);
         if target.host.is_empty() || !target.host.chars().all(allowed) {
             return Err(invalid());

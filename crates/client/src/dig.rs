@@ -56,6 +56,7 @@ fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::R
         .iter()
         .filter_map(|(set, name)| set.then_some(*name))
         .collect();
+    // `dig` counts the OPT record as additional, but hickory stores it outside that section.
     writeln!(
         formatter,
         ";; flags:{set}; QUERY: {}, ANSWER: {}, AUTHORITY: {}, ADDITIONAL: {}\n",
@@ -98,6 +99,7 @@ fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
 pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
     let options = edns.options().as_ref().iter();
     let error = |(_, option): &(_, EdnsOption)| {
+        // hickory passes extended errors through as an unknown option.
         let EdnsOption::Unknown(EXTENDED_ERROR, data) = option else {
             return None;
         };
@@ -133,9 +135,10 @@ fn quote(string: &[u8]) -> String {
     format!("\"{escaped}\"")
 }
 
-/// Returns the tabs that pad `name`, plus a prefix of `before` bytes, to tab stop `stop`.
+/// Returns the tabs that pad `name`, plus a prefix of `prefix_bytes`, to tab stop `stop`.
 fn tabs(name: &str, before: usize, stop: usize) -> String {
     let reached = (name.len() + before) / 8;
+    // A name that is longer than its column still needs one separator.
     "\t".repeat(stop.saturating_sub(reached).max(1))
 }
 

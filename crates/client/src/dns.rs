@@ -188,6 +188,7 @@ pub async fn send_query(
 ) -> Result<Answer, DnsQueryError> {
     if transport == Transport::Tcp {
         let mut answers = send_pipelined(server, std::slice::from_ref(question), timeout).await?;
+        // `send_pipelined` returns exactly one answer per question.
         return Ok(answers.remove(0));
     }
     let bytes = question.message().to_vec().map_err(DnsQueryError::Encode)?;
@@ -196,6 +197,7 @@ pub async fn send_query(
         let socket = connect_udp(server).await?;
         let mut buffer = vec![0; 65_535];
         loop {
+            // A resend keeps the id, so a delayed answer to an earlier attempt is accepted too.
             socket.send(&bytes).await?;
             let Ok(received) = tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut buffer)).await
             else {

@@ -45,6 +45,8 @@ pub async fn send(
     }
     let handshake = builder.handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = handshake.map_err(|error| format_error_chain(&error))?;
+    // The connection may finish while the head is read and is polled again for the body, so it must
+    // be fused.
     let mut connection = connection.fuse();
     let response = drive(sender.send_request(request), &mut connection).await;
     let response = response.map_err(|error| format_error_chain(&error))?;
@@ -61,6 +63,7 @@ impl Body {
         let frame = frame
             .transpose()
             .map_err(|error| format_error_chain(&error))?;
+        // A trailers frame has no data and yields an empty chunk.
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
@@ -73,6 +76,7 @@ impl Body {
         let body = drive(body, &mut self.connection).await;
         let body = body.map_err(|error| format_error_chain(error.as_ref()))?;
         if !self.connection.is_terminated() {
+            // The body is complete, so an error while closing no longer matters.
             drop(self.connection.await);
         }
         Ok(body.to_bytes())
@@ -97,6 +101,7 @@ pub struct RequestLabel(pub Method, pub String);
 impl fmt::Display for RequestLabel {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let method = self.0.as_str();
+        // Go capitalizes only the first letter of the method, as in `Get "http://…"`.
         let (first, rest) = method.split_at(1.min(method.len()));
         write!(formatter, "{first}{} {:?}", rest.to_lowercase(), self.1)
     }
@@ -105,6 +110,7 @@ impl fmt::Display for RequestLabel {
 /// Formats an I/O error as Go does.
 pub fn format_io_error(error: &io::Error) -> String {
     let text = error.to_string();
+    // Go's messages are in lower case and have no errno suffix.
     let end = text.find(" (os error").unwrap_or(text.len());
     let text = text.get(..end).unwrap_or(&text).to_lowercase();
     match error.raw_os_error() {

@@ -1,4 +1,5 @@
-//! The response body of `/v1/dns/explain`, built by `dns::explain` and read by `herald explain`.
+//! The response body of `/v1/dns/explain`, built by `herald_dns::explain` and read by
+//! `herald explain`.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,7 @@ pub struct Instances {
     pub registered: usize,
     /// The number of instances that the answer is selected from, counting duplicate records once.
     pub included: usize,
-    /// The first instances in listing order, at most `dns::explain::MAX_INSTANCES`.
+    /// The first instances in listing order, at most `herald_dns::explain::MAX_INSTANCES`.
     #[serde(rename = "List")]
     pub shown: Vec<InstanceReport>,
     /// Whether the answer is a CNAME to just one of the included instances.

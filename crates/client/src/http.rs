@@ -199,6 +199,7 @@ impl HttpClient {
             )
             .await
         };
+        // One timeout covers connecting, sending and reading the whole body.
         self.with_timeout(call, exchange).await?
     }
 
@@ -222,6 +223,7 @@ impl HttpClient {
             .await?
             .map_err(exchange_error(call))?;
         if response.status() != StatusCode::OK {
+            // The body of an error is its reason, so it goes into the error and not to `on_chunk`.
             let error_body = collect(call, response, MAX_ERROR_BODY_BYTES);
             return require_ok(self.with_timeout(call, error_body).await??).map(drop);
         }
@@ -250,6 +252,7 @@ impl HttpClient {
 
     async fn connect(&self, call: &RequestLabel) -> Result<Box<dyn IoStream>, RequestError> {
         let unreachable = |error| RequestError::Connect(call.clone(), self.address.clone(), error);
+        // An in-process client has only a placeholder address, which must not be dialed.
         if let Some(pipes) = &self.pipes {
             let (client_end, server_end) = tokio::io::duplex(PIPE_BUFFER_BYTES);
             let stopped = |_| unreachable(io::Error::other("the agent is stopping"));
@@ -282,6 +285,7 @@ impl HttpClient {
         body: Bytes,
     ) -> Result<Request<Full<Bytes>>, String> {
         let host = match &self.address {
+            // HTTP/1.1 requires a `Host` header, and a socket path is not a valid one.
             HttpAddress::Socket(_) => "localhost".to_owned(),
             address => address.to_string(),
         };

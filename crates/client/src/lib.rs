@@ -1,10 +1,28 @@
-//! Clients for herald's own interfaces: HTTP (plain, over TLS or over a Unix socket) for the
-//! command line, and DNS for the demo and the tests.
+//! Clients for herald's own interfaces, used by the command line, health checks, the demo and the
+//! tests.
 //!
-//! `exchange` performs a single HTTP request and is shared with health checks. `explanation` holds
-//! the response types of `explain`. `kv` and `session` are typed clients for the KV and session
-//! APIs. The clients limit response size and wait time, and know nothing about agents or the
-//! catalog.
+//! An HTTP request takes these steps:
+//!
+//! 1. `HttpClient` opens a new connection to the agent at its `HttpAddress`: over TCP, TLS, a Unix
+//!    socket or an in-process pipe.
+//! 2. `exchange::send` performs one HTTP/1 exchange on it. Health checks share this step.
+//! 3. `HttpClient::send` returns the `HttpResponse` whatever its status. `get`, `read`, `put` and
+//!    `write` turn any status but 200 into a `RequestError`, and `stream` passes the body on chunk
+//!    by chunk.
+//!
+//! `KvClient` adds typed KV calls. Its reads take an optional `BlockingQuery` and return the index
+//! for the next one. `SessionClient` creates, renews and destroys sessions; `keep_alive` renews one
+//! until it reports a `SessionLoss`. `explanation` and `drain` hold the response types that the
+//! HTTP API and the command line share.
+//!
+//! `dns::send_query` sends one `Question` over UDP or TCP, and `dns::send_pipelined` sends many on
+//! one TCP connection. The `Answer` prints in the layout of `dig`.
+//!
+//! # Invariants
+//!
+//! - The clients depend on neither the agent nor the catalog.
+//! - Response size and wait time are bounded, except for the body of a streamed response.
+//! - Connection errors are worded as in Go, because operators match on them.
 
 pub mod address;
 pub mod dig;

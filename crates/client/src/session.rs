@@ -130,6 +130,8 @@ impl SessionClient {
             match timeout_at(renewed + ttl, renewal).await {
                 Ok((sent, Ok(true))) => (renewed, due, failure) = (sent, sent + ttl / 2, None),
                 Ok((_, Ok(false))) => return Err(SessionLoss::Ended),
+                // A failed renewal does not mean that the session is gone, so retry until the TTL
+                // runs out.
                 Ok((_, Err(error))) => (due, failure) = (clock::now() + RETRY_DELAY, Some(error)),
                 Err(_) => return Err(SessionLoss::Expired(ttl, failure)),
             }

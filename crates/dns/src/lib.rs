@@ -1,10 +1,41 @@
-//! The DNS server on port 8600: the engine that moves datagrams, and the code that answers them.
+//! The DNS server on port 8600. It answers service, node, prepared query and reverse names from the
+//! catalog, serves static zones, forwards other names to recursors, and transfers the zone to
+//! secondaries.
 //!
-//! The hot path of a UDP query runs on one worker thread and does not lock, allocate or await.
-//! `server` receives a batch from the sockets that `socket` bound, and passes each query to a
-//! [`Handler`], in production a [`Responder`]. `question` decodes it, `answer` selects from the
-//! catalog's views, `encode` writes the response into the same buffer, and `server` sends the
-//! batch.
+//! A UDP query is answered on one worker thread:
+//!
+//! 1. `server::socket` binds one UDP socket per address and worker (`SO_REUSEPORT`).
+//! 2. `server::udp` receives a batch, sheds queries that have waited too long under overload, and
+//!    passes the others to a [`Handler`], in production a [`Responder`].
+//! 3. `wire::question` decodes the query, and `answer` finds its zone and parses the name. For a
+//!    service, `answer::instances` selects from the catalog's immutable view.
+//! 4. `answer::records` writes the response over the query, and the worker sends the batch.
+//!
+//! TCP connections run on tokio and borrow their handlers from a pool.
+//!
+//! If memory cannot answer, the `Reply` sends the query to `server::slow_path`. That tries
+//! `StaticZones`, then memory again while `Upstream` fetches each `LookupMiss`: a catch-up with the
+//! leader, a name that a client agent has not cached, or a prepared query's result. `Recursors`
+//! resolves external names, and `server::aliases` follows CNAMEs across all sources.
+//!
+//! A remote datacenter's names are answered by the same code from a partial catalog, which
+//! `upstream::remote_dc` fills on the first miss and then watches. A service with `dns-failover`
+//! and no eligible local instance tries its failover datacenters in the same way.
+//!
+//! Once the leader has enabled zone transfers, each change to the zone raises its serial, and
+//! `transfer::notify` notifies the secondaries. `Primary` builds AXFR and IXFR responses from the
+//! catalog and a journal of revisions; it stores no copy of the zone. `Explainer` reports why each
+//! instance is in an answer or not.
+//!
+//! # Invariants
+//!
+//! - In the steady state, steps 3 and 4 do not lock, allocate or await. hickory allocates for every
+//!   record, so it stays off this path.
+//! - A worker takes no lock that a writer holds, and writes only to its own metrics.
+//! - A record that cannot be encoded is omitted; the query is still answered.
+//! - An unresponsive remote datacenter delays no local name.
+//! - A zone serial has the same content on all servers, whatever their own configuration.
+//! - DNS does not consult the `Authorizer`.
 
 pub mod answer;
 mod config;

@@ -202,6 +202,7 @@ fn cost(count: usize) -> Result<(), String> {
     }
     let step = Duration::from_secs(1);
     network.run_until(Duration::from_secs(300), step, Network::check_converged)?;
+    // Let the broadcast queues drain, so that the steady state is measured.
     network.run_for(Duration::from_secs(60));
     let allocated = region.change();
     let bytes = allocated

@@ -60,6 +60,7 @@ pub(crate) fn converged_pool(
 ) -> Result<Network, String> {
     let mut network = Network::new(seed, config, count, 60);
     for joiner in 1..count {
+        // Join through an earlier member, so that the joins form one connected tree.
         let contact = network.random.random_range(0..joiner);
         let after = network.random_time(Duration::from_secs(2));
         network.join(joiner, contact, after);
@@ -161,6 +162,7 @@ fn survival(seed: u64) -> Result<RunStats, String> {
         network.kill(victim);
     }
     let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
+    // Loss can leave a survivor suspect, so check convergence without it.
     network.conditions.loss = 0.0;
     network.run_until(Duration::from_secs(60), STEP, Network::check_converged)?;
     Ok(RunStats::new(&network, took, bound))

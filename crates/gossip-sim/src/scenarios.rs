@@ -72,6 +72,7 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
             network.run_for(SECOND * 60 / per_minute);
         }
     }
+    // Read the counters now, so that the wait for the last detections is not counted.
     let traffic = network.traffic;
     network.run_until(SECOND * 600, SECOND * 5, Network::check_deaths_detected)?;
     let marks = &network.unreachable_marks;

@@ -211,6 +211,7 @@ impl Vivaldi {
             count: 0,
         });
         peer.coordinate = other;
+        // Use the median, so that one delayed ack does not move the coordinate.
         let seconds = peer.record_and_median(round_trip.as_secs_f64());
         self.update_position(&other, seconds);
         self.update_adjustment(&other, seconds);
@@ -227,8 +228,10 @@ impl Vivaldi {
     /// Moves the coordinate as if a spring with the length of the round trip joined the two nodes.
     fn update_position(&mut self, other: &Coordinate, seconds: f64) {
         let distance = distance(&self.own, other);
+        // The round trip is a divisor below, so it must not be zero.
         let seconds = seconds.max(ZERO_THRESHOLD);
         let relative_error = (distance - seconds).abs() / seconds;
+        // The less certain this node is compared with the peer, the further it moves.
         let weight = self.own.error / (self.own.error + other.error).max(ZERO_THRESHOLD);
         let share = ERROR_WEIGHT * weight;
         self.own.error = (share * relative_error + self.own.error * (1.0 - share)).min(MAX_ERROR);
@@ -240,6 +243,7 @@ impl Vivaldi {
         self.samples[self.next] = seconds - raw_distance(&self.own, other);
         self.next = (self.next + 1) % ADJUSTMENT_SAMPLES;
         let sum: f64 = self.samples.iter().sum();
+        // Each end of a link contributes half of the correction.
         #[expect(clippy::cast_precision_loss, reason = "20 samples")]
         let divisor = (2 * ADJUSTMENT_SAMPLES) as f64;
         self.own.adjustment = sum / divisor;
@@ -258,6 +262,7 @@ impl Vivaldi {
         for (component, share) in self.own.vector.iter_mut().zip(direction) {
             *component += share * force;
         }
+        // Coincident nodes have no distance to divide by, so the height stays as it is.
         if magnitude > ZERO_THRESHOLD {
             let height = (self.own.height + other.height) * force / magnitude + self.own.height;
             self.own.height = height.max(MIN_HEIGHT);
@@ -272,12 +277,14 @@ impl Vivaldi {
         if magnitude > ZERO_THRESHOLD {
             return (direction.map(|component| component / magnitude), magnitude);
         }
+        // All nodes start at the origin, and need some direction in which to move apart.
         let random_vector: [f64; DIMENSIONS] =
             std::array::from_fn(|_| self.random.random_range(-0.5..0.5));
         let long = length(&random_vector);
         if long > ZERO_THRESHOLD {
             return (random_vector.map(|component| component / long), 0.0);
         }
+        // The random vector was nearly zero too. Fall back to the first axis.
         let mut first = [0.0; DIMENSIONS];
         first[0] = 1.0;
         (first, 0.0)

@@ -119,6 +119,7 @@ impl Keyring {
     /// There are [`MAX_KEYS`] already.
     pub fn install(&self, key: Key) -> Result<Self, KeyringError> {
         let mut keyring = self.clone();
+        // Check this before the limit, so that installing a key again succeeds on a full keyring.
         if self.keys.contains(&key) {
             return Ok(keyring);
         }
@@ -175,6 +176,7 @@ impl Keyring {
             let key = text
                 .parse()
                 .map_err(|source| LoadError::Key { number, source })?;
+            // The first key in the file is the primary.
             keyring = Some(match keyring {
                 Some(keyring) => keyring.install(key).map_err(|_| LoadError::TooManyKeys)?,
                 None => Self::new(key),
@@ -207,6 +209,7 @@ impl Keyring {
         }
         write_new(&temporary, &text)
             .and_then(|()| fs::rename(&temporary, path))
+            // Do not leave key material behind in the temporary file.
             .inspect_err(|_| drop(fs::remove_file(&temporary)))
             .and_then(|()| sync_directory(path))
             .map_err(to_error)

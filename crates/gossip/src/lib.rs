@@ -1,15 +1,47 @@
-//! Gossip membership: joins, leaves, failure detection and messages between members. Runs on port
-//! 8301 (LAN, the agents of a datacenter) and 8302 (WAN, the servers of all datacenters), and is
-//! wire-compatible with memberlist and serf.
+//! Gossip membership and failure detection, wire-compatible with memberlist and serf. Every agent
+//! is in the LAN pool of its datacenter (port 8301), and servers are also in the WAN pool (port
+//! 8302).
 //!
-//! The protocol has two layers, neither with its own I/O, clock or randomness. [`swim`] detects
-//! failures (SWIM with the Lifeguard extensions), and [`serf`] adds tags, ordered intents, events
-//! and queries on top. [`wire`] encodes and decodes their messages, and [`transport`] owns the
-//! sockets. [`pool`] drives all of them from one task and is the handle that other components use.
-//! `snapshot` persists the members across restarts.
+//! The protocol is two state machines with no I/O, clock or randomness of their own. [`swim`]
+//! probes peers and spreads state updates (SWIM with the Lifeguard extensions). [`serf`] wraps it
+//! and adds tags, join and leave intents, user events, queries and network coordinates. Both take
+//! an input and the time, and append to `Actions`. [`wire`] encodes their messages and
+//! [`transport`] has the sockets. [`pool`] drives all of this from one task. Callers hold a `Pool`,
+//! which sends commands to that driver and reads the member list that it publishes.
+//!
+//! # A packet
+//!
+//! 1. The driver reads it, and `PacketCodec` removes label, encryption, checksum and compression.
+//! 2. Pings and acks are handled immediately. Other messages wait in the `Backlog`.
+//! 3. `Swim` updates its `NodeTable` and queues anything new for broadcast.
+//! 4. `SerfLayer` turns the change into a `Notice`. The driver logs it, writes it to the snapshot
+//!    and publishes the new member list.
+//!
+//! # A join
+//!
+//! 1. `Pool::join` fetches the members of the target without revealing this node.
+//! 2. The `Admission` rules check their datacenter, node IDs and server implementation.
+//! 3. A push/pull exchanges the full state over TCP, and this node broadcasts a join intent.
+//!
+//! # A failure
+//!
+//! 1. A member that misses the direct, indirect and TCP pings becomes suspect. Unless it refutes
+//!    that with a higher incarnation, it is declared dead, sooner if other members confirm the
+//!    suspicion.
+//! 2. Serf reports it as left if a leave intent came first, and as failed otherwise. Intents are
+//!    ordered by Lamport time, not by arrival.
+//! 3. That takes about five seconds, so servers also run a `FastProber`. After a hint, such as a
+//!    closed RPC connection, it pings the member every 50 ms and reports its `Reachability` within
+//!    about 600 ms. The result never changes the member's SWIM state.
 //!
 //! **Invariant**: a single task changes the state of a pool and reads its packets. Streams run in
 //! separate tasks, which pass it complete messages. No task holds a lock while waiting.
+//!
+//! # Example
+//!
+//! The crate can be used without the rest of herald. This joins a serf pool and prints its members:
+//!
+//! `cargo run -p herald-gossip --example join -- NAME BIND [PEER…]`
 
 pub mod actions;
 pub mod admission;

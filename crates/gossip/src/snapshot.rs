@@ -117,6 +117,8 @@ impl SnapshotFile {
     /// Appends and syncs the pending records, then compacts the file if it has grown too large.
     fn append(&mut self, pending: &PendingRecords) -> io::Result<()> {
         let lines = pending.lines();
+        // Update the state first, so that a later compaction includes these records even if this
+        // write fails.
         self.state.replay(lines.as_bytes(), self.rejoin_after_leave);
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
@@ -142,9 +144,11 @@ impl SnapshotFile {
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, &self.path)?;
+        // The rename is durable only once the directory is synced.
         if let Some(directory) = self.path.parent() {
             File::open(directory)?.sync_all()?;
         }
+        // The old handle refers to the replaced file.
         self.file = file;
         self.size_bytes = u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
         Ok(())
@@ -167,6 +171,7 @@ impl SavedState {
                 continue;
             };
             if line == "leave" {
+                // A node that left on purpose must not rejoin its former peers on restart.
                 if !rejoin_after_leave {
                     *self = Self::default();
                 }
@@ -189,6 +194,7 @@ impl SavedState {
                 "clock" => self.clock = value.parse().unwrap_or(self.clock),
                 "event-clock" => self.event_clock = value.parse().unwrap_or(self.event_clock),
                 "query-clock" => self.query_clock = value.parse().unwrap_or(self.query_clock),
+                // Skip other records, such as the `coordinate` lines of older serf versions.
                 _ => {}
             }
         }
@@ -210,6 +216,7 @@ impl PendingRecords {
         let members = self.members.iter().map(|(name, at)| (name, *at));
         let clocks = [self.clocks.member, self.clocks.event, self.clocks.query];
         let saved = self.saved.iter().map(|(name, it)| (name, it.as_ref()));
+        // `leave` comes last, because on replay it clears everything before it.
         format_saved_members(saved)
             + &format_records(members, clocks)
             + if self.leave { "leave\n" } else { "" }
@@ -283,6 +290,7 @@ impl Snapshot {
                 () = self.wakeup.notified() => false,
             };
             let pending = std::mem::take(&mut *self.lock());
+            // The write syncs to disk, so the file moves to a blocking thread and back.
             let write = move || (store.append(&pending), store);
             let Ok((result, returned_store)) = tokio::task::spawn_blocking(write).await else {
                 return; // The runtime is shutting down.

@@ -205,6 +205,7 @@ impl CheckKind {
         let alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let has_target = settings.has_target();
         let (interval, ttl) = (!settings.interval.is_zero(), !settings.ttl.is_zero());
+        // The order of the arms decides which error is reported when several rules are violated.
         match (has_target, alias) {
             _ if interval && ttl => Err(CheckKindError::IntervalAndTtl),
             (true, _) if !interval => Err(CheckKindError::NoInterval),
@@ -285,10 +286,12 @@ impl CheckKind {
             return None;
         };
         let path = Some(&*http.url).filter(|url| url.starts_with('/'))?;
+        // An IPv6 address needs brackets in a URL.
         let host = match host.parse::<Ipv6Addr>() {
             Ok(ip) => format!("[{ip}]"),
             Err(_) => host.to_owned(),
         };
+        // Port 0 means that the service has no port, so the scheme's default applies.
         let port = match port {
             0 => String::new(),
             port => format!(":{port}"),
@@ -303,6 +306,8 @@ impl CheckKind {
 
     fn from_target(settings: CheckSettings) -> Self {
         let schedule = settings.schedule();
+        // HTTP is handled first because it consumes all of `settings`, although gRPC takes
+        // precedence.
         if !settings.http.is_empty() && settings.grpc.is_empty() {
             return Self::Http(schedule, Box::new(HttpCheck::new(settings)));
         }
@@ -342,6 +347,7 @@ impl CheckKind {
         } else if !args.is_empty() {
             Self::Script(schedule, args)
         } else {
+            // The caller has checked `has_target`, and this is the only target left.
             Self::OsService(schedule, settings.os_service.into())
         }
     }
@@ -389,6 +395,7 @@ impl HttpCheck {
         let method = match standard {
             Some(standard) => (*standard).into(),
             None if settings.method.is_empty() => "GET".into(),
+            // Methods are case-sensitive, so any other one is sent as written.
             None => settings.method.into(),
         };
         Self {

@@ -1,12 +1,38 @@
 //! Health checks: their kinds, their runners, and a small state machine for each check.
 //!
-//! [`CheckKind`] is the validated definition of a check. [`CheckMachine`] turns results and elapsed time
-//! into a status. [`Timers`] holds the deadlines of all checks in one queue, and [`CheckRunner`]
-//! executes checks of every type. Everything but the runners is pure: `local` owns the state
-//! machines and the timer that drives them, starts the runs they request, and updates the catalog.
+//! This crate has no timer of its own and does not write to the catalog. `herald-local` drives it:
+//! it owns the state machines, starts the runs they request, and publishes their results.
 //!
-//! **Invariant**: deadlines use the monotonic clock, so a wall-clock jump neither expires nor
-//! extends a check.
+//! - [`CheckKind`] is the validated definition of a check, built from the raw [`CheckSettings`].
+//! - [`CheckMachine`] is the pure state machine of one check. It takes the time and a
+//!   [`CheckInput`], and returns [`CheckActions`].
+//! - [`Timers`] holds the next deadline of every check, so that one task can wait for all of them.
+//! - [`CheckRunner`] executes one run of any kind and returns a [`CheckResult`].
+//! - `subprocess` runs child processes, for script checks and also for watches and CLI commands.
+//!
+//! # One run
+//!
+//! 1. The driver stores [`CheckMachine::next_deadline`] in [`Timers`]. When it expires, the driver
+//!    passes `CheckInput::Timer`, and the machine requests a run.
+//! 2. [`CheckRunner::run`] picks the runner for the kind, and gives it a deadline and an output
+//!    limit.
+//! 3. A network check connects through `Dialer`, a script runs as a `Subprocess`, and an alias
+//!    reads its target through the driver's [`AliasResolver`].
+//! 4. Any failure becomes a critical [`CheckResult`] whose output is the error message.
+//! 5. The driver passes `CheckInput::Finished`. The machine counts consecutive results, and
+//!    publishes the new status once a threshold is reached. After too long in critical state, it
+//!    requests that the service be deregistered.
+//!
+//! A TTL check never runs. Each `CheckInput::Report` restarts its TTL, and the timer turns it
+//! critical on expiry.
+//!
+//! # Invariants
+//!
+//! - A check has at most one run in flight.
+//! - A program that outlives its run is killed with its whole process group.
+//! - No check connects to a cloud metadata service or to another host's link-local address, unless
+//!   `check_allowed_networks` allows it.
+//! - Deadlines use the monotonic clock, so a wall-clock jump neither expires nor extends a check.
 
 mod kind;
 mod output;

@@ -52,6 +52,7 @@ pub(crate) struct App {
     pub(crate) encode_limiter: EncodeLimiter,
     /// Rate-limited log of rejected registrations and check updates.
     pub(crate) rejection_log: rejection_log::RejectionLog,
+    /// Cancelled when the agent stops, which ends blocking queries and log streams.
     pub(crate) stopping: CancellationToken,
 }
 

@@ -1,5 +1,5 @@
-//! The [`Control`] trait, through which `http` (and later `rpc`) queries and controls the agent.
-//! Those components start before the agent is fully assembled and must not depend on its structure.
+//! The [`Control`] trait, through which HTTP handlers query and control the agent. The HTTP server
+//! starts before the agent is fully assembled and must not depend on its structure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -121,6 +121,7 @@ impl From<RemoteError> for ApiError {
         let text = error.to_string();
         match error {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
+            // No server could handle the call just now, so a retry may succeed.
             RemoteError::Unavailable(_) => Self::internal(text).with_retry_after(),
             // Consul agents also return 500 here, since they cannot tell whose fault it is.
             RemoteError::Rejected(_)
@@ -142,6 +143,7 @@ impl From<MethodError> for ApiError {
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             MethodError::Query(QueryLookupError::NotFound) => Self::not_found(text),
             MethodError::EncodeLimit(error) => error.into(),
+            // No `Retry-After`: a quota does not free up by waiting.
             MethodError::Full(_) | MethodError::TooMany(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)
             }
@@ -150,12 +152,14 @@ impl From<MethodError> for ApiError {
             | MethodError::Propose(ProposeError::NoLeader | ProposeError::DiskFull) => {
                 Self::internal(text).with_retry_after()
             }
+            // No `Retry-After`. In particular, a write that timed out may still be committed.
             MethodError::InvalidCompat(_)
             | MethodError::UnknownKind(_)
             | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
             MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
             }
+            // The write queue is full, which is temporary.
             MethodError::Propose(ProposeError::Busy { .. } | ProposeError::Backlog { .. }) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
             }

@@ -76,11 +76,13 @@ impl<S: Send + Sync> FromRequestParts<S> for Context {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let query = Query::from_request_parts(parts, state).await?;
         let client = parts.extensions.get::<ClientAddr>();
+        // `?datacenter` takes precedence over `?dc`.
         let requested = query.get_non_empty("datacenter");
         let datacenter = match requested.or_else(|| query.get_non_empty("dc")) {
             None => None,
             Some(name) => {
                 let parsed = name.parse();
+                // A malformed name gets the same error as an unknown datacenter.
                 Some(parsed.map_err(|_| ApiError::from_read(MethodError::NoPathToDatacenter))?)
             }
         };
@@ -94,6 +96,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Context {
             wait: wait(&query)?,
             deadline: None,
             leader_only: false,
+            // A dual-stack listener sees IPv4 clients as `::ffff:a.b.c.d`; treat both forms as one
+            // client.
             source: client.map(|client| client.0.ip().to_canonical()),
         }))
     }
@@ -151,6 +155,7 @@ pub(crate) fn decode_body_with_unknown<T: ApiBody>(
 
 /// Like [`decode_body_with_unknown`], for a body that is already parsed.
 pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
+    // Only the first error is reported.
     document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
 }
 
@@ -188,6 +193,7 @@ fn consistency(query: &Query) -> Result<Consistency, ApiError> {
         let text = format!("Invalid max_stale value {}", quote_truncated(text));
         return Err(ApiError::bad_request(text));
     }
+    // `?max_stale` only selects a stale read. Its value is validated, but not enforced.
     let stale = query.has("stale") || max_stale.is_some();
     match (stale, query.has("consistent")) {
         (true, true) => Err(ApiError::bad_request(
@@ -217,6 +223,7 @@ fn wait(query: &Query) -> Result<Option<Duration>, ApiError> {
     };
     match duration::parse(text) {
         Ok(SignedDuration::NonNegative(wait)) => Ok(Some(wait)),
+        // Not zero, which would select the default wait time.
         Ok(SignedDuration::Negative(_)) => Ok(Some(Duration::from_nanos(1))),
         Err(_) => Err(ApiError::bad_request("Invalid wait time")),
     }

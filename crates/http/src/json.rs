@@ -80,6 +80,7 @@ pub(crate) fn indent(compact: &[u8]) -> Vec<u8> {
     let mut bytes = compact.iter().copied().peekable();
     while let Some(byte) = bytes.next() {
         match byte {
+            // Copy strings verbatim, since they may contain brackets, commas and colons.
             b'"' => {
                 text.push(byte);
                 copy_string(&mut bytes, &mut text);
@@ -115,6 +116,7 @@ fn copy_string(bytes: &mut impl Iterator<Item = u8>, text: &mut Vec<u8>) {
         text.push(byte);
         match byte {
             b'"' => return,
+            // Skip the escaped byte, so that `\"` does not end the string.
             b'\\' => text.extend(bytes.next()),
             _ => {}
         }
@@ -164,6 +166,7 @@ impl Formatter for HtmlSafeFormatter {
     ) -> io::Result<()> {
         let mut buffer = [0; 4 * BASE64_GROUPS];
         writer.write_all(b"\"")?;
+        // Chunks are a multiple of three bytes, so only the last one gets padding.
         for chunk in bytes.chunks(3 * BASE64_GROUPS) {
             let text = &mut buffer[..4 * chunk.len().div_ceil(3)];
             data_encoding::BASE64.encode_mut(chunk, text);
@@ -181,6 +184,7 @@ impl Formatter for HtmlSafeFormatter {
         } else if size < 1.0 {
             write!(writer, "{value:e}")
         } else {
+            // Go writes the sign of a positive exponent; Rust does not.
             let text = format!("{value:e}");
             write!(writer, "{}", text.replace('e', "e+"))
         }

@@ -1,11 +1,37 @@
-//! The HTTP API on port 8500: registration, queries, and the console.
+//! The HTTP API on port 8500: Consul's `/v1` endpoints, herald's own additions, and the web
+//! console.
 //!
-//! Each endpoint group has a module that adds its paths to `routes::Routes`. A handler takes
-//! validated values from `extract`, calls [`crate::api`], and responds through `json`, `reply` and
-//! `error`. This node's services are owned by another component; the handlers only translate.
+//! Handlers only translate. They reach the replicated state through `Api`, this node's services and
+//! checks through `Local`, and the running agent through the `Control` trait. `start` binds the
+//! listeners, builds the router, and returns a `Handle` that also has an in-process client.
 //!
-//! **Invariant**: bodies, headers, connections and all waits are bounded on every path.
-//! **Invariant**: a request that gets a 4xx response has changed nothing.
+//! # Life of a request
+//!
+//! 1. `server` accepts the connection if the total and per-address limits allow it (otherwise 503
+//!    or 429), and enforces the idle, header and write timeouts.
+//! 2. It checks `Host` and `Origin` against DNS rebinding and cross-site writes, redirects a path
+//!    that is not clean, and calls the router. A path without a route goes to `unsupported`.
+//! 3. The middleware in `routes` checks the declared body size, parses the query, rejects
+//!    namespaces and partitions, and authorizes the groups that do not call API methods.
+//! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
+//! 5. A read takes a `Get`, which runs the query (possibly blocking), encodes the rows and adds the
+//!    `X-Consul-*` headers. A write calls `Api` or `Local`. Errors become an `ApiError`.
+//! 6. On the way out, the middleware indents and compresses the body. A large read response is
+//!    charged to `ResponseBudget` until it has been sent.
+//!
+//! # Adding an endpoint
+//!
+//! Add the route to its group's `routes` function (a new group also goes in `endpoints::GROUPS`),
+//! and remove the path from `unsupported` if it is listed there. The handler's doc comment is its
+//! entry in `docs/http.md` and `docs/openapi.json`; `reference/operation.rs` describes the format,
+//! and a new row or body type needs a line in `reference/schemas.rs`. Regenerate the pages with
+//! `HERALD_WRITE_DOCS=1 cargo test --lib reference`.
+//!
+//! # Invariants
+//!
+//! - Bodies, headers, connections and all waits are bounded on every path.
+//! - A request that gets a 4xx response has changed nothing.
+//! - Every path under `/v1` consults the `Authorizer`. Handlers get no `Reader` of the store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -177,6 +203,7 @@ pub async fn start(
     tasks: &Tasks,
 ) -> Result<Handle, StartError> {
     let http_metrics = HttpMetrics::new(metrics);
+    // Bind before spawning anything, so that a failure leaves no task running.
     let listeners = server::listen(&config.listen, &config.sockets).await?;
     let addresses = listeners.iter().map(|(address, _)| *address).collect();
     let app = Arc::new(App {
@@ -207,6 +234,7 @@ pub async fn start(
         .into_router(endpoints::GROUPS, app);
     let clients = ConnectionLimiter::new(config.max_connections, Arc::default());
     clients.set_limit(config.max_connections_per_client);
+    // The agent's own watches use the same router, so they see exactly what an HTTP client sees.
     let client = in_process::serve(router.clone(), tasks);
     server::serve(
         config,

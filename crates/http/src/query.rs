@@ -17,6 +17,7 @@ impl Query {
     /// # Errors
     /// 400: an escape is malformed, or the result is not UTF-8.
     pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
+        // Older versions of Go also split at `;`.
         let pairs = text.split(['&', ';']).filter(|pair| !pair.is_empty());
         let decoded = pairs.map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -54,6 +55,7 @@ impl Query {
     /// 400: the value is not a `u64` written in digits only.
     pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
         let text = self.get(name).unwrap_or("0");
+        // `u64::from_str` accepts a leading `+`.
         let number = text.parse().ok().filter(|_| !text.starts_with('+'));
         number.ok_or_else(|| {
             let (text, max) = (quote_truncated(text), u64::MAX);
@@ -88,6 +90,7 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
 }
 
 fn decode_form(text: &str) -> Result<String, ApiError> {
+    // Replace `+` before decoding escapes, so that `%2B` stays a plus sign.
     let spaced = if text.contains('+') {
         Cow::Owned(text.replace('+', " "))
     } else {
@@ -115,6 +118,7 @@ pub(crate) fn decode_percent(text: &str) -> Result<String, ApiError> {
             rest = after;
         }
     }
+    // Validate only at the end, because one character may span several escapes.
     String::from_utf8(bytes).map_err(|_| {
         ApiError::bad_request(format!("URL part {} is not UTF-8", quote_truncated(text)))
     })

@@ -67,6 +67,7 @@ impl Get {
         let policy = header.ok().and_then(cache_policy);
         let policy =
             policy.ok_or_else(|| ApiError::bad_request("Invalid Cache-Control header."))?;
+        // A cached read must work without a leader, which makes it a stale read.
         (self.context.cache, self.context.consistency) = (Some(policy), Consistency::Stale);
         Ok(self)
     }
@@ -125,6 +126,7 @@ impl Get {
             if M::LIST {
                 json::list(rows)
             } else {
+                // A single row is encoded as an object, or as `null` if there is none.
                 json::to_vec(&rows.next())
             }
         })
@@ -136,6 +138,7 @@ impl Get {
         request: &M::Request<'_>,
         encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
     ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+        // Create the read outside the async block, so that the future does not borrow `request`.
         let read = self.read::<M>(request);
         async move {
             let respond = move |rows: RowIter<'_, M>| encoder(rows).map(json::body_response);
@@ -151,8 +154,11 @@ impl Get {
         let (app, context) = (&self.app, &self.context);
         let read = app.api.read::<M>(context, request);
         async move {
+            // Index 0 never blocks, so it does not count as a blocking query.
             let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
             let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
+            // Without this, a blocking query would hold up shutdown and then be cut off without a
+            // response.
             let Some(result) = app.stopping.run_until_cancelled(read).await else {
                 return Err(ApiError::internal("agent is stopping")
                     .with_retry_after()
@@ -160,6 +166,7 @@ impl Get {
                     .with_index_headers());
             };
             let mut result = result.map_err(ApiError::from_read)?;
+            // Only clients in another datacenter need the WAN addresses.
             result.translate_addresses =
                 app.api.translates_wan_addresses() && app.api.is_remote(context);
             Ok(result)
@@ -174,6 +181,7 @@ impl Get {
     ) -> Result<Response, ApiError> {
         let meta = result.meta;
         let response = result.encode(&self.app.encode_limiter, encoder).await;
+        // The outer error comes from the encode limiter, the inner one from JSON encoding.
         Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))
     }
 
@@ -226,6 +234,7 @@ pub(crate) async fn lookup_local<M: Lookup>(
 /// number.
 fn cache_policy(header: &str) -> Option<CachePolicy> {
     let seconds = |text: &str| {
+        // A negative age counts as zero.
         let seconds = text.parse::<i64>().ok()?.try_into().unwrap_or(0);
         Some(Duration::from_secs(seconds))
     };
@@ -252,6 +261,7 @@ fn parse_selectors<'a>(
         .filter(|tag| !tag.is_empty())
         .map(Into::into)
         .collect();
+    // Split at the first colon only, since values may contain colons.
     let pairs = query
         .get_all("node-meta")
         .map(|text| text.split_once(':').unwrap_or((text, "")));

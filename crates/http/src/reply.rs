@@ -73,6 +73,7 @@ pub(crate) fn set_freshness_headers(
 
 /// Adds the headers of a failed read.
 pub(crate) fn set_failed_read_headers(headers: &mut HeaderMap) {
+    // Index 1 rather than 0, which clients treat as "no index".
     set_index_and_freshness(headers, Index(1), false, Duration::ZERO);
 }
 

@@ -116,6 +116,8 @@ impl Routes {
 
     /// Builds the router from these routes and those of `groups`.
     pub(crate) fn into_router(self, groups: &[RouteGroup], app: SharedApp) -> Router {
+        // A route layer runs only for matched paths, and each group gets its own with its own
+        // resource.
         let wrap = |routes: Self, guard| {
             routes
                 .router
@@ -136,6 +138,7 @@ impl Routes {
         methods: MethodRouter<SharedApp, Infallible>,
         allow: &'static str,
     ) -> Self {
+        // Catches an endpoint that was implemented but left in the unsupported list.
         let absent = unsupported::reason(path);
         debug_assert!(absent.is_none(), "{path} is listed as unsupported");
         let methods = methods
@@ -165,14 +168,17 @@ async fn common_middleware(
     mut request: Request,
     next: Next,
 ) -> Response {
+    // A route has at most one parameter: the wildcard tail.
     let tail = match &tail {
         Ok(parts) => Ok(parts.iter().next().map_or("", |(_, tail)| tail)),
         Err(_) => Err(ApiError::bad_request(
             "path is not UTF-8 once it is decoded",
         )),
     };
+    // Decide this now, because the handler consumes the request.
     let compress = accepts_gzip(request.headers());
     let mut pretty = app.control.description().development;
+    // Only the head is checked here, so a rejected request's body is never buffered.
     let checked = body::validate_length(
         request.headers(),
         app.body_limits_for(request.uri()),
@@ -185,6 +191,7 @@ async fn common_middleware(
     let response = match checked {
         Ok((query, tail)) => {
             pretty |= query.has("pretty");
+            // Pass on the parsed values, so that extractors need not parse them again.
             request.extensions_mut().insert(query);
             request.extensions_mut().insert(PathTail(tail));
             next.run(request).await
@@ -194,6 +201,7 @@ async fn common_middleware(
     let mut response = indent_and_compress(response, pretty, compress).await;
     let headers = response.headers_mut();
     headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
+    // Responses can echo user data, which a browser must not reinterpret as HTML.
     headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
     headers.insert(DEFAULT_POLICY, HeaderValue::from_static("allow"));
     response
@@ -230,6 +238,7 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError
             .get_non_empty(key)
             .is_some_and(|name| name != "default")
     };
+    // The wording is that of Consul's community edition.
     let (source, what) = if let Some(key) = ["ns", "namespace"].iter().find(|key| names_other(key))
     {
         (format!("query parameter: \"{key}\""), "Namespaces")
@@ -249,6 +258,7 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError
 async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -> Response {
     let is_json = response.headers().get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE);
     let pretty = pretty && is_json;
+    // The console's files are already compressed.
     let compress = compress && !response.headers().contains_key(CONTENT_ENCODING);
     let (mut parts, body) = response.into_parts();
     let length = axum::body::HttpBody::size_hint(&body).exact();
@@ -267,11 +277,13 @@ async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -
             bytes
         };
         if compress {
+            // This runs for every response, so speed matters more than size.
             gzip(&bytes, Compression::fast())
         } else {
             bytes
         }
     };
+    // A large body would stall the other requests on this runtime thread.
     let inline = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
     let bytes = if inline {
         work()
@@ -285,6 +297,7 @@ async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -
             }
         }
     };
+    // Any declared length is that of the original body.
     parts.headers.remove(CONTENT_LENGTH);
     if compress {
         let encoding = HeaderValue::from_static("gzip");

@@ -51,6 +51,7 @@ const UNSUPPORTED: [(&str, &str); 22] = [
 pub(crate) fn reason(path: &str) -> Option<&'static str> {
     let covers = |listed: &str| {
         let rest = path.strip_prefix(listed);
+        // Match whole segments only: `/v1/config` must not cover `/v1/configuration`.
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     let found = UNSUPPORTED.iter().find(|(listed, _)| covers(listed));

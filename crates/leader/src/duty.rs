@@ -48,6 +48,7 @@ pub(super) trait Duty: Sized + Send + 'static {
                     never = work => never,
                     lost = status.wait_for(|status| !status.is_leader()) => lost.is_ok(),
                 };
+                // The status channel closes only when Raft has stopped.
                 if !raft_runs {
                     return;
                 }

@@ -16,6 +16,7 @@ use super::members::{MemberSource, all_can_apply};
 /// election.
 pub fn start_history(members: impl MemberSource, reader: Reader, raft: &Raft, tasks: &Tasks) {
     raft.set_timestamp_rule(move |status| {
+        // An existing entry proves that all servers already supported timestamps.
         reader.state().history.count() > 0 || all_can_apply(KIND_LEAD, status, &members.members())
     });
     Announcer(raft.clone()).start(raft, tasks);

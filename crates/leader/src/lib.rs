@@ -1,14 +1,38 @@
-//! The leader's background duties, and cluster `bootstrap`.
+//! The background duties of the Raft leader, and cluster bootstrap.
 //!
-//! | duty | purpose |
-//! |---|---|
-//! | `nodes` | maintains a node with `serfHealth` for each member |
-//! | `voters` | keeps the Raft membership in line with the servers in the pool |
-//! | `reachability` | marks unreachable agents, which removes them from answers |
-//! | `history` | timestamps commands, and records each leadership in the history |
-//! | `zone` | keeps the serial of the transferred zone above those of the secondaries |
+//! A duty runs only while this server leads. To add one, implement `duty::Duty` and start it from a
+//! `start_*` function.
 //!
-//! To add a duty, implement `duty::Duty` and start it in [`start`].
+//! - `nodes` maintains a catalog node with the check `serfHealth` for each gossip member.
+//! - `voters` is autopilot: it keeps the Raft membership in line with the servers in gossip.
+//! - `reachability` marks agents that miss fast probes, which removes their instances from answers.
+//! - `history` enables timestamps on commands, and records each leadership in the history.
+//! - `zone` keeps the serial of the transferred zone above those of the secondaries.
+//!
+//! # How a cluster forms
+//!
+//! 1. `bootstrap` runs on a server without a log. With the setting `bootstrap`, it creates a
+//!    cluster alone, unless its peers are already in one. With `bootstrap_expect`, it waits for
+//!    that many servers, checks that none is in a cluster, and the one with the smallest ID
+//!    bootstraps with all.
+//! 2. The leader adds any other reachable server as a learner. The learner is promoted once it has
+//!    kept up for ten seconds and its vote raises the fault tolerance.
+//! 3. A server that has left is removed. A dead voter is removed only if that lowers the quorum.
+//!
+//! # How a dead machine leaves the answers
+//!
+//! 1. The fast probe finds its agent unreachable, and `reachability` commits an unreachable mark.
+//!    The leader keeps probing, and clears the mark at the first ack. Flapping nodes are held down.
+//! 2. Some seconds later, gossip declares the member failed. `nodes` confirms that, and `plan`
+//!    turns its `serfHealth` critical, which replaces the mark.
+//!
+//! # Invariants
+//!
+//! - A server that has a log never bootstraps.
+//! - No removal leaves the alive voters without a majority.
+//! - Gossip alone neither moves a voter nor removes it.
+//! - A leader acts on no failure that it has not confirmed itself.
+//! - Gossip about the leader never removes the leader's own node.
 
 mod bootstrap;
 mod config;

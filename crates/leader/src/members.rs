@@ -61,6 +61,7 @@ impl MemberSource for Arc<[Member]> {
         Self::clone(self)
     }
     fn members_changed(&self) -> watch::Receiver<u64> {
+        // The sender is dropped immediately, so `changed` never completes.
         watch::channel(0).1
     }
 }

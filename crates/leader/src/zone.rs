@@ -83,8 +83,10 @@ impl<M: MemberSource> Duty for Publisher<M> {
                     .poll_and_publish(&config, &mut seen)
                     .await
                     .map_or(RETRY_DELAY, |()| POLL_INTERVAL),
+                // Zone transfer is disabled, so wait for a reload.
                 None => Duration::MAX,
             };
+            // A reload ends the wait early; the timeout is the normal case.
             drop(tokio::time::timeout(delay, changed(&mut self.config)).await);
         }
     }
@@ -110,11 +112,14 @@ impl<M: MemberSource> Publisher<M> {
                 return Some(());
             }
         }
+        // An older server would halt at the first zone command. Once one is applied, all support
+        // it.
         if current.is_none()
             && !all_can_apply(zone::KIND, &self.raft.status(), &self.members.members())
         {
             return None;
         }
+        // The current time usually exceeds earlier serials, even those of a secondary that is down.
         let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
         let theirs = serials.iter().map(|(_, serial)| *serial);
         let version = Version {
@@ -122,6 +127,7 @@ impl<M: MemberSource> Publisher<M> {
             settings: Arc::clone(&config.settings),
         };
         propose(&self.raft, Operation::Zone(version)).await?;
+        // Read the serial back, since the store decides the final value.
         let published = self
             .reader
             .peek(|state| Some(state.zone.version()?.serial))?;
@@ -144,6 +150,7 @@ impl<M: MemberSource> Publisher<M> {
         for (address, serial) in config.secondaries.iter().zip(join_all(queries).await) {
             let misses = self.misses.entry(*address).or_default();
             *misses = serial.map_or(misses.saturating_add(1), |_| 0);
+            // Warn once, when the threshold is crossed.
             if *misses == MISSES_TOLERATED + 1 {
                 tracing::warn!(
                     "the secondary {address} reports no serial for {} over TCP: it may not follow after a restore",

@@ -69,6 +69,7 @@ impl CheckDefinition {
     }
 
     pub(super) fn limits(&self, max_output_bytes: usize) -> CheckLimits {
+        // A node check has no service to deregister, so `reap_after` does not apply to it.
         CheckLimits {
             ttl: self.mechanism.ttl(),
             reap_after: self
@@ -94,6 +95,7 @@ pub(super) fn assign_check_ids(
     let several = checks.len() > 1;
     let mut numbered = BTreeMap::new();
     for (position, mut check) in checks.into_iter().enumerate() {
+        // These default IDs and names are Consul's, which clients rely on.
         let id: CheckId = match check.id.take() {
             Some(id) => id,
             None if several => format!("service:{}:{}", service.id, position + 1).parse()?,

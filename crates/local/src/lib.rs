@@ -1,18 +1,37 @@
-//! The services and checks registered at this agent.
+//! The services and checks registered at this agent, over HTTP or in configuration files.
 //!
-//! This module owns the registrations made over HTTP or in configuration files. It runs one timer
-//! for all checks, starts their runs (`runs`) within [`Limits`], persists registrations and check
-//! states in a journal, and syncs them to the catalog (`sync`). It changes the catalog only through
-//! `api`.
+//! `Local` is the handle. `Core` is a state machine without I/O behind one mutex. Each change
+//! publishes an immutable `LocalState` for readers. The catalog is changed only through
+//! `herald_api`.
 //!
-//! **Invariant**: a rejected registration changes nothing. With a data directory, an acknowledged
-//! one survives `kill -9`.
+//! # A registration
 //!
-//! **Invariant**: no lock is held across an await, and readers take none: they load the latest
-//! [`LocalState`].
+//! 1. `RawService` or `RawCheck` parses and validates it into a definition.
+//! 2. `Local::register_service` queues a `Change::RegisterService` for the `JournalWriter`, which
+//!    appends its records to the journal and syncs the file. Only then is the change applied.
+//! 3. `Core` stores it, schedules its checks and marks its IDs as dirty.
+//! 4. The `Syncer` sends dirty entries to the catalog, with backoff after failures. The caller
+//!    waits for that up to `ack_timeout` (250 ms) and is then acknowledged anyway.
+//! 5. A periodic full sync (anti-entropy) repairs any other difference.
 //!
-//! **Invariant**: only this node's entries are ever removed from the catalog, and never those that
-//! the servers manage: the service `consul` and the check `serfHealth`.
+//! # A check
+//!
+//! All checks share one timer. When one is due, the `RunDispatcher` starts its run within the
+//! concurrency `Limits`. A status change is synced immediately; a new output alone waits for
+//! `check_update_interval`. Maintenance and drains are critical checks. The sync removes checks
+//! last, so a drained instance that registers again is never served with its old address.
+//!
+//! `Local::load` reconciles the definitions from configuration files, all or nothing, and leaves
+//! HTTP registrations alone. `events` retains the latest user events whose filters match this node.
+//!
+//! # Invariants
+//!
+//! - A rejected registration changes nothing. With a data directory, an acknowledged one survives
+//!   `kill -9`.
+//! - No lock is held across an await, and readers take none.
+//! - A check has at most one run in flight, and a result for an earlier definition is ignored.
+//! - Only this node's entries are ever removed from the catalog, and never those that the servers
+//!   manage: the service `consul` and the check `serfHealth`.
 
 mod aliases;
 mod change;

@@ -94,10 +94,12 @@ impl RawService {
     /// Reads a service from a configuration file or a request body.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         let mut service = NodeService::from_fields(fields, "Name");
+        // An empty list is the same as no tags.
         service.tags.take_if(|tags| tags.is_empty());
         let mut checks =
             fields.get_with("Checks", |it| it.one_or_many(RawCheck::from_service_field));
         ignored_field(fields, "Token");
+        // In a file, `check` may also be a list. A request body takes only one object there.
         if fields.dialect() == Dialect::File {
             checks.extend(
                 fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field)),
@@ -229,6 +231,7 @@ impl RawCheck {
         if self.name.is_empty() {
             return Err(DefinitionError::CheckName);
         }
+        // Consul words this error differently for standalone checks.
         self.into_definition().map_err(|error| match error {
             DefinitionError::ServiceCheckStatus => DefinitionError::Status,
             other => other,
@@ -264,6 +267,7 @@ fn read_settings(fields: &mut Fields<'_>) -> CheckSettings {
     let (h2ping, h2ping_use_tls): (String, Option<_>) =
         (fields.get("H2PING"), fields.get("H2PingUseTLS"));
     CheckSettings {
+        // `ScriptArgs` is the fallback for `Args`.
         args: if args.is_empty() { script_args } else { args },
         // Only H2PING uses TLS by default.
         h2ping_use_tls: h2ping_use_tls.unwrap_or(!h2ping.is_empty()),
@@ -317,6 +321,7 @@ fn validate_url(url: &str) -> Result<(), DefinitionError> {
     if url.starts_with('/') || scheme.is_some_and(is_http) {
         return Ok(());
     }
+    // Suggest the same URL with `http://`, replacing any other scheme.
     let (_, rest) = url.split_once("://").unwrap_or(("", url));
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     // Strip credentials, so that the error message does not leak a password.

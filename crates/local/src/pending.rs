@@ -69,6 +69,7 @@ impl DirtyEntries {
 
     fn enforce_limit(&mut self) {
         if self.len() > self.max_len {
+            // Dropping the IDs loses nothing, because the full sync compares every entry.
             self.services.clear();
             self.checks.clear();
             self.needs_full_sync = true;

@@ -20,6 +20,7 @@ pub(super) struct AliasProbe {
 impl AliasResolver for AliasProbe {
     async fn resolve(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
         let own = &self.shared.node_name;
+        // This node's checks are read locally, where they are newer than in the catalog.
         if node.is_empty() || node.eq_ignore_ascii_case(own.as_str()) {
             return Ok(self.look_up_local(&self.shared.published.load(), service));
         }
@@ -57,6 +58,7 @@ impl AliasProbe {
         let Ok(name) = node.parse::<NodeName>() else {
             return unknown(format!("{node:?} is not a valid node name"));
         };
+        // A stale read lets any server answer, so aliases keep working without a leader.
         let context = RequestContext {
             consistency: Consistency::Stale,
             ..RequestContext::default()
@@ -83,6 +85,7 @@ impl AliasProbe {
                 "Service {service} is not registered on node {node}"
             ));
         };
+        // As for a local service, the node's checks count towards the instance's health.
         let checks = instance.checks.iter().chain(of_node);
         Ok(AliasTarget::Known(
             checks.map(|found| to_aliased_check(&found.check)).collect(),

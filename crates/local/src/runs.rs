@@ -55,6 +55,7 @@ impl RunDispatcher {
             (RunClass::Light, limits.max_runs),
             (RunClass::Heavy, limits.max_programs),
         ] {
+            // One semaphore per class, so that slow programs cannot hold up the light checks.
             let own = Arc::new(Semaphore::new(permits));
             let runs = self.clone();
             let all = Arc::clone(&all);
@@ -65,9 +66,14 @@ impl RunDispatcher {
 
     async fn dispatch(&self, class: RunClass, own: &Arc<Semaphore>, all: &Arc<Semaphore>) {
         loop {
+            // Take the class permit first, so that runs wait in the queue, where they can still be
+            // cancelled.
             let permit = acquire_permit(own).await;
             let job = self.next_due(class).await;
+            // Take the shared permit only once there is a job, or an idle class would hold one.
             let permits = (permit, acquire_permit(all).await);
+            // Create the guard before spawning, so that the run is recorded even if the task never
+            // starts.
             let guard = RunGuard::new(self, &job);
             let runs = self.clone();
             self.tasks.spawn(async move {
@@ -82,6 +88,7 @@ impl RunDispatcher {
             if let Some(job) = self.shared.core().take_run(class) {
                 return job;
             }
+            // `notify_one` stores a permit, so a run queued since the check above is not missed.
             self.shared.dispatcher_wake(class).notified().await;
         }
     }
@@ -115,6 +122,7 @@ impl RunDispatcher {
         let own = self.resolve_against_service(&definition);
         let mechanism = own.as_ref().unwrap_or(&definition.mechanism);
         let run = self.runner.run(mechanism, max_bytes, &probe);
+        // If the check is removed or redefined meanwhile, abandon the run.
         let report = tokio::select! {
             report = run => Some(report),
             () = scheduled.stop.cancelled() => None,

@@ -99,6 +99,7 @@ impl RunQueue {
                 continue;
             };
             let stop = CancellationToken::new();
+            // Removing the entry from `runs` drops this guard, which cancels the run.
             run.started = Some(stop.clone().drop_guard());
             let due = run.due;
             return Some(ScheduledRun {

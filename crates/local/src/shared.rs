@@ -84,6 +84,7 @@ impl Shared {
         let mut core = self.core();
         let (generation, next) = (core.generation(), core.next_deadline());
         let result = change(&mut core, clock::now());
+        // Publish under the lock, so that readers see states in the order of the changes.
         self.publish(&mut core);
         if core.next_deadline() != next {
             self.timer_wake.notify_one();
@@ -98,6 +99,7 @@ impl Shared {
         }
         let new_generation = core.generation();
         drop(core);
+        // An unchanged generation means that there is nothing to sync or to wait for.
         if new_generation == generation {
             return (result, None);
         }
@@ -131,6 +133,7 @@ impl Shared {
         loop {
             let next = self.core().next_deadline();
             tokio::select! {
+                // The deadline has changed; read it again.
                 () = self.timer_wake.notified() => {}
                 () = sleep_until(next) => drop(self.change(Core::tick)),
             }

@@ -111,6 +111,7 @@ impl LocalState {
         self.checks_affecting(service)
             .into_iter()
             .map(|local| match local.check.status {
+                // Maintenance checks are critical too, so test this first.
                 _ if local.check.is_maintenance() => Health::Maintenance,
                 Status::Passing => Health::Passing,
                 Status::Warning => Health::Warning,
@@ -128,6 +129,7 @@ impl LocalState {
 
     pub(super) fn put_check(&mut self, local: Arc<LocalCheck>) {
         let id = local.check.id.clone();
+        // Remove first: the check may have had another service or status.
         self.remove_check(&id);
         self.checks_by_service
             .entry(local.check.service_id.clone())

@@ -1,12 +1,40 @@
 //! A Raft-replicated log of commands, which every server applies in the same order.
 //!
-//! This module owns the log and its storage (`log_store`), snapshots, server-to-server messages on
-//! port 8300 (`network`), elections, and the path of a command from any server into the log
-//! (`proposer`). `store` defines what commands mean, and `leader` decides which servers are
+//! This crate owns the log, snapshots, elections and the server-to-server protocol on port 8300. It
+//! is built on openraft, which runs on its own thread; `Raft` is the handle that other crates use.
+//! `herald_store` defines what commands mean, and `herald_leader` decides which servers are
 //! members.
 //!
-//! **Invariant**: an acknowledged command is durable on a majority and applied on this server.
-//! **Invariant**: no other module of the library uses openraft. Only the log's benchmark does.
+//! # A write
+//!
+//! 1. `Proposer` encodes the command and queues it, with a bound and a deadline.
+//! 2. `Batcher` collects queued commands. The leader submits a batch to openraft; a follower
+//!    forwards it to the leader. A command is retried only if it cannot have been committed.
+//! 3. `LogStore` syncs the batch to disk, and `network` replicates it to the other servers.
+//! 4. Once a majority has it, `StateMachine` passes it to the store's `Writer`, on a thread of its
+//!    own, and the outcome returns to the caller.
+//!
+//! # A read
+//!
+//! `Raft::wait_until_fresh` obtains a read index from the leader, under its lease or after a quorum
+//! round, and waits until that index is applied locally. Concurrent reads share a round.
+//!
+//! # Startup and recovery
+//!
+//! 1. `Storage::open` locks the directory, verifies the log and loads the latest snapshot.
+//! 2. `start` applies the committed entries after the snapshot, and publishes the state once.
+//! 3. A server that is not at its address in the log is dialled where gossip sees it
+//!    (`AddressHints`). It must prove that it knows the cluster id before it is sent anything.
+//! 4. If a majority is lost for good, `StoppedServer` makes one server the only voter of a new
+//!    cluster, which rejects servers that have the old log.
+//!
+//! # Invariants
+//!
+//! - An acknowledged command is durable on a majority and applied on this server.
+//! - openraft never sees `ENOSPC`: the log store blocks until there is space. Nor does it see a
+//!   snapshot error that leaves the log intact.
+//! - A server that lost its log votes for nobody until it has caught up (`VoteGuard`).
+//! - No other crate uses openraft, except for the log's benchmark.
 
 mod core;
 mod error;
@@ -172,6 +200,7 @@ pub async fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
+    // The network starts first, but the cluster id is known only once the node has joined one.
     let (cluster, cluster_rx) = watch::channel(None);
     let (id, tls) = (storage.config.id, storage.config.tls.clone());
     let network = network::Network::new(id, cluster_rx, hints, tls, metrics, tasks);
@@ -260,9 +289,12 @@ impl Raft {
         let outcome = async move {
             started_flag.store(true, Ordering::Relaxed);
             let outcome = proposer.propose(&context, command).await;
+            // Released here, on the Raft thread, so that a cancelled caller does not release it
+            // early.
             drop(guard);
             outcome
         };
+        // `None` means that the Raft thread stopped before the proposal finished.
         let outcome = self.node.run_on_raft_thread(outcome).await;
         outcome.unwrap_or_else(|| {
             // A proposal that was dropped part-way may already be in the log.
@@ -295,12 +327,14 @@ impl Raft {
         &self,
         consistency: Consistency,
     ) -> Result<Index, FreshnessError> {
+        // Fast path: this avoids a hop to the Raft thread.
         if let Some(index) = self.node.try_lease_read(consistency).await {
             return Ok(index);
         }
         let node = Arc::clone(&self.node);
         let fresh = async move { node.wait_until_fresh(consistency).await };
         let fresh = self.node.run_on_raft_thread(fresh).await;
+        // A stopped server has no leader.
         fresh.unwrap_or(Err(FreshnessError::NoLeader))
     }
 

@@ -73,6 +73,7 @@ impl StoppedServer {
     /// # Errors
     /// [`RecoverError`].
     pub async fn open(directory: &Path) -> Result<Self, RecoverError> {
+        // Checked first, because opening would create an empty log.
         if !LogStore::exists_in(directory)? {
             return Err(RecoverError::Missing(directory.to_owned()));
         }
@@ -119,6 +120,7 @@ impl StoppedServer {
         let last = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
         let last_vote = self.log.read_vote().await?;
         let term = last_vote.map_or(0, |vote| vote.leader_id.term);
+        // A term above any that this server has seen, so that the new entry supersedes its log.
         let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
         let servers = Membership::new(
             vec![[self.id].into()],
@@ -144,6 +146,7 @@ impl StoppedServer {
     /// The directory cannot be renamed.
     pub fn move_aside(&self) -> Result<PathBuf, RecoverError> {
         for number in 1..MAX_OLD_DIRECTORIES {
+            // Never overwrite an earlier one: the operator may still need that log.
             let aside = self.directory.with_extension(format!("old-{number}"));
             if !aside.try_exists()? {
                 std::fs::rename(&self.directory, &aside)?;
@@ -161,6 +164,7 @@ impl StoppedServer {
     pub async fn close(self) {
         self.log.close();
         drop(self.log);
+        // The writer thread holds the file and its lock until it exits.
         self.tasks.stop(CLOSE_TIMEOUT).await;
     }
 }
@@ -171,6 +175,7 @@ async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>
     let mut log = log.clone();
     let mut entries = pin!(log.entries_stream(..).await);
     let mut newest = None;
+    // Uncommitted entries count too: in Raft a membership takes effect once it is appended.
     while let Some(entry) = entries.try_next().await? {
         if let EntryPayload::Membership(servers) = entry.payload {
             newest = Some(servers);

@@ -99,7 +99,7 @@ impl Status {
         self.role == Role::Leader
     }
 
-    /// Returns whether the local server, `own`, holds a state that the cluster once had. A new
+    /// Returns whether the local server, `local_id`, holds a state that the cluster once had. A new
     /// server does not until it has caught up. A voter does, and so does a learner that has applied
     /// everything it knows to be committed.
     pub fn has_state(&self, own: ServerId) -> bool {

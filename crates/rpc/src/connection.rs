@@ -124,6 +124,7 @@ impl Server {
             protocol::MUX => {
                 self.metrics.accepted.with(["session"]).inc();
                 self.serve_mux(connection, peer, verified).await;
+                // A closed mux is an early hint that the agent is down, ahead of gossip.
                 self.notify_disconnect(peer);
             }
             protocol::SNAPSHOT => {
@@ -138,6 +139,7 @@ impl Server {
                 }
             }
             protocol::RAFT => {
+                // Without a handler, Raft is treated like any unknown protocol.
                 let raft = self.raft.as_ref().ok_or(RejectReason::ProtocolByte)?;
                 self.metrics.accepted.with(["raft"]).inc();
                 raft.serve(Box::new(connection), peer).await;
@@ -145,6 +147,8 @@ impl Server {
             }
             protocol::CONSUL_RAFT => return Err(RejectReason::ForeignRaft),
             protocol::SUBSCRIBE => {
+                // The agent only sees a closed connection, so tell the operator which setting to
+                // change.
                 self.warn_subscribe_unsupported(peer);
                 return Err(RejectReason::Subscribe);
             }
@@ -160,6 +164,7 @@ impl Server {
         peer: SocketAddr,
         verified: bool,
     ) {
+        // The quotas are per address, so a peer gains nothing by opening more muxes.
         let source = Arc::new(self.peer_context(peer, verified));
         let stream_quota = self.streams.for_address(peer.ip());
         let accept = |stream| self.serve_stream(stream, &source, &stream_quota);

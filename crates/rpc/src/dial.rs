@@ -24,7 +24,7 @@ pub(super) fn set_socket_options(socket: &Socket) {
     warn_if_unsupported("TCP keepalive", socket.set_tcp_keepalive(&KEEP_ALIVE));
 }
 
-/// Connects to `server` and sends the protocol byte `first`, inside TLS if `tls` is set.
+/// Connects to `server` and sends `protocol_byte`, inside TLS if `tls` is set.
 ///
 /// # Errors
 /// Connecting or the TLS handshake failed. The message matches Consul's, which clients know.
@@ -52,11 +52,13 @@ pub(super) async fn dial_from(
     let mut connection: Box<dyn IoStream> = match tls {
         None => Box::new(connection),
         Some(tls) => {
+            // The TLS byte goes in plaintext, so that the server expects a handshake next.
             connection.write_u8(protocol::TLS).await?;
             Box::new(tls.connect(connection).await?)
         }
     };
     connection.write_u8(first).await?;
+    // TLS may buffer the byte, and the server closes a connection that stays silent.
     connection.flush().await?;
     Ok(connection)
 }
@@ -68,6 +70,7 @@ async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpSt
     };
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
+    // Port 0: only the source address matters, so the kernel picks the port.
     socket.bind(&SocketAddr::new(source, 0).into())?;
     TcpSocket::from_std_stream(socket.into())
         .connect(server)

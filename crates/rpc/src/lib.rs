@@ -1,13 +1,35 @@
-//! The server port (8300): protocol selection by first byte, yamux multiplexing, and RPC framing,
-//! for both server and client.
+//! The server port (8300): protocol selection by first byte, yamux multiplexing, and Consul's
+//! msgpack RPC framing, for both server and client.
 //!
-//! This module owns the wire format and the resource limits. The meaning of a call is up to the
-//! [`Service`] that `agent` registers.
+//! This crate owns the wire format and the resource limits. The meaning of a call is up to the
+//! [`Service`] that the agent registers.
 //!
-//! **Invariant**: no stream can block or close another stream.
-//! **Invariant**: connections, streams, requests and waits are bounded, and no memory is allocated
-//! for a length that a peer has only announced.
-//! **Invariant**: the calls on a stream are answered in order, one at a time.
+//! # An inbound call
+//!
+//! 1. `Listener` accepts the connection, within a total and a per-address limit.
+//! 2. `connection` reads the protocol byte, after a TLS handshake if the peer requests one. The
+//!    byte selects plain RPC, a yamux session (a mux), a snapshot request, or Raft, which goes to a
+//!    `ConnectionHandler`. Any other connection is closed and counted.
+//! 3. For a mux, `yamux::serve` yields streams, each served by its own task.
+//! 4. `CallServer` reads a header and a body with `ValueReader`, calls the `Service`, and writes
+//!    the response. The memory for both is charged to per-peer quotas (`PeerContext`).
+//!
+//! # An outbound call
+//!
+//! 1. `Caller` takes the first server of the `Rotation`. It retries for up to 7 s while the server
+//!    reports no leader, and tries the next server if it cannot connect.
+//! 2. `Pool` acquires a permit and a stream on its one mux to that server, dialling if necessary.
+//! 3. The request is sent and the response read. `CallError` says whether a failed call may have
+//!    been executed, and `RotatePolicy` which errors move a server to the back.
+//! 4. While a blocking query waits, `probe` pings its server, so that a dead server is noticed long
+//!    before the query times out.
+//!
+//! # Invariants
+//!
+//! - No stream can block or close another stream.
+//! - Connections, streams, requests and waits are bounded, and no memory is allocated for a length
+//!   that a peer has only announced.
+//! - The calls on a stream are answered in order, one at a time.
 
 mod codec;
 mod connection;

@@ -115,6 +115,7 @@ impl CallServer {
         drop(tokio::time::timeout(RESPONSE_TIMEOUT, shutdown).await);
         if let Err(error) = result {
             tracing::debug!("stopped serving calls from {}: {error}", source.peer);
+            // Only a TCP connection is reset by unread data; a stream of a mux is not.
             if transport == CallTransport::Connection {
                 linger(incoming.stream()).await;
             }
@@ -141,8 +142,10 @@ impl CallServer {
                         }
                     }
                 }
+                // The header was valid, so the caller can still be told what was wrong.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
+            // After an invalid body, the start of the next request cannot be found.
             let must_close = matches!(outcome, Err(ServiceError::BadRequest(_)));
             let sending = self.send(incoming.stream(), header, outcome, &source.response_memory);
             tokio::time::timeout(RESPONSE_TIMEOUT, sending).await??;
@@ -167,6 +170,7 @@ impl CallServer {
         let header = RequestHeader::read(&bytes)?;
         let body = match incoming.next_value(self.max_request_bytes).await {
             Ok(body) => Ok(body.ok_or_else(eof)?),
+            // On a failed connection there is nobody to respond to.
             Err(FrameError::Io(error)) => return Err(error.into()),
             Err(error) => Err(error),
         };
@@ -174,6 +178,7 @@ impl CallServer {
     }
 
     async fn call(&self, method: &str, body: &[u8], source: &PeerContext) -> CallResult {
+        // This future is dropped if the caller disconnects, so only a guard can count that.
         let mut abandoned = AbandonGuard(Some(&self.metrics));
         let call = Call {
             method,
@@ -205,6 +210,8 @@ impl CallServer {
         };
         // Cap the charge, or a response larger than the quota could never be sent.
         let units = units.min(MAX_RESPONSE_MEMORY_PER_PEER / RESPONSE_QUOTA_UNIT);
+        // Fail rather than wait: the response is already in memory, and waiting would keep it
+        // there.
         let Some(reservation) = quota.try_reserve(units) else {
             self.metrics.responses_rejected.inc();
             let text = "rpc: too many large answers wait to be taken, try again";
@@ -228,6 +235,7 @@ async fn await_unless_disconnected(
         outcome = &mut call => return Ok(outcome),
         result = incoming.wait_for_eof() => result?,
     }
+    // EOF may be only a half-close, so the caller gets more time to receive its response.
     Ok(tokio::time::timeout(HALF_CLOSED_TIMEOUT, call).await?)
 }
 
@@ -260,6 +268,7 @@ async fn write_response(
     let (error, body) = match outcome {
         Ok(body) => (String::new(), body),
         Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => {
+            // The caller reads a body after every header, even after an error.
             (text, EMPTY_BODY.to_vec())
         }
     };
@@ -274,6 +283,7 @@ async fn write_response(
     header.write(&mut head);
     if coalesce {
         head.extend_from_slice(&body);
+        // Free the copied body now, since the write may wait for a slow peer.
         drop(body);
         return stream.write_all(&head).await;
     }

@@ -1,12 +1,41 @@
-//! The replicated state machine and the list of its tables.
+//! The replicated state machine: every table that the servers agree on, and the views that DNS
+//! answers from.
 //!
-//! Each table has its own module and a few lines in this file. A table implements `apply` for its
-//! own operations, and `react` if it depends on another table. The arguments of `apply` show which
-//! tables it reads, and it validates before it mutates. Apart from the metrics, the other shared
-//! modules refer to no specific table.
+//! `State` holds all tables at one log index. Its collections are persistent, so a clone is cheap
+//! and readers never wait for the writer.
 //!
-//! **Invariant**: applying a command reads no clock, random source or file, so all servers reach
-//! the same state.
+//! # A write
+//!
+//! 1. `Command::downgrade_to` fits a list of `Operation`s to the kinds that all servers know, and
+//!    `stored` encodes it for the Raft log.
+//! 2. Once it is committed, the single `Writer` applies it. `State::apply` picks the table, which
+//!    validates before it mutates. A `StoreError` rejects the command and changes nothing.
+//! 3. Other tables react at the same index. For example, a critical check invalidates its sessions,
+//!    which releases their locks, starts lock-delays and deletes their prepared queries. `history`
+//!    records the change, and `zone` increments its serial.
+//! 4. The writer publishes the batch.
+//!
+//! # A read
+//!
+//! `Reader::state` is one atomic load. A blocking query first registers a `Watcher` for its
+//! `Scope`, then compares `State::index_of` with the client's index. DNS looks a name up in
+//! `catalog::index` once and caches its `Slot`, which always holds the latest pre-encoded view.
+//!
+//! # Adding a table
+//!
+//! A table is a module with a `Table`, an operation and `apply`, plus a few lines in this file.
+//! `Table` provides query indexes, wake-ups and a snapshot section. Give it the next free number
+//! and make that `LATEST_KIND`: its writes are then rejected until every server advertises that
+//! kind. `coordinate` is a small example; `kv` has several tables.
+//!
+//! # Invariants
+//!
+//! - The state changes only through `Command`s, which the single `Writer` applies in log order.
+//! - Applying a command reads no clock, random source or file, so all servers reach the same state.
+//! - A batch is published in this order: DNS views, `State`, wake-ups, outcomes. A caller that has
+//!   seen an outcome or an index finds at least that state in DNS and HTTP.
+//! - A query index never goes backwards while the agent runs, and is never 0.
+//! - Node and service names compare case-insensitively (ASCII) and keep their registered spelling.
 
 pub mod catalog;
 mod change;
@@ -208,6 +237,7 @@ impl Operation {
             history::KIND_LEAD => Ok(Self::RecordLeader(fields.required()?, fields.required()?)),
             failover::KIND => fields.required().map(Self::Failover),
             zone::KIND => fields.required().map(Self::Zone),
+            // Any other kind is either the catalog's or unknown, which its decoder reports.
             _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }
     }
@@ -219,6 +249,7 @@ impl Operation {
                 operation.downgrade_to(max_kind);
                 !operation.is_omitted_for(max_kind)
             }
+            // The failover row is optional: the registration in the same command works without it.
             Self::Failover(_) => max_kind >= failover::KIND,
             _ => true,
         }
@@ -251,6 +282,8 @@ impl State {
     pub fn index_of(&self, scope: &Scope) -> Index {
         match scope {
             Scope::Catalog(key) => self.catalog.index_of(key),
+            // Tables that the scope does not belong to report 0, so the maximum is the right
+            // table's index.
             Scope::Names(names) => self
                 .tables()
                 .map(|table| table.index_of(names))
@@ -333,6 +366,7 @@ impl State {
         };
         match operation {
             Operation::Catalog(operation) => {
+                // Copy-on-write: readers may still hold this catalog.
                 let catalog = Arc::make_mut(&mut self.catalog);
                 let changes = &mut changes.catalog;
                 let applied = catalog.apply(operation, ctx.index, &published.catalog, changes);
@@ -358,6 +392,8 @@ impl State {
                 applied.map_err(ApplyError::rejected)?;
             }
             Operation::Transaction(steps) => {
+                // A transaction applies its steps through this function, so the tables have already
+                // reacted.
                 let results =
                     txn::apply(self, steps, published, changes).map_err(ApplyError::widen)?;
                 return Ok(Some(Reply::Transaction(results)));
@@ -370,6 +406,7 @@ impl State {
                     .record_leader((leader, term), changes.catalog.time, ctx);
             }
         }
+        // React within the same command, so that a change and its consequences share one log index.
         for transition in changes.catalog.transitions.drain(..) {
             self.history.react(&transition, changes.catalog.time, ctx);
         }
@@ -400,6 +437,7 @@ impl State {
         };
         self.zone
             .revise((&before, &self.catalog), &marks, changes.catalog.time, ctx);
+        // The DNS views are rebuilt once per batch and still need this command's marks.
         changes.catalog.dirty.extend(marks);
         outcome
     }

@@ -138,6 +138,7 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
     /// the index of all missing names and prefixes.
     fn prune_tombstones(&mut self) {
         let mut indexes: Vec<_> = self.tombstones.values().copied().collect();
+        // The median removal index becomes the floor for every name without a tombstone.
         self.last_pruned = *indexes.select_nth_unstable(MAX_TOMBSTONES / 2).1;
         let all = std::mem::take(&mut self.tombstones).into_iter();
         self.tombstones = all.filter(|(_, index)| *index > self.last_pruned).collect();
@@ -163,8 +164,10 @@ fn range<'a, V>(
 
 /// Returns the first string that sorts after all strings with `prefix`, if there is one.
 fn prefix_end(prefix: &str) -> Option<String> {
+    // `char::MAX` has no successor, so increment the last character before any trailing ones.
     let mut text = prefix.trim_end_matches(char::MAX).to_owned();
     let last = text.pop()?;
+    // A range of `char` skips the surrogate gap, which adding 1 would not.
     text.extend((last..=char::MAX).nth(1));
     Some(text)
 }
@@ -208,9 +211,11 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
             };
             return self.get(text).map_or_else(removed, |row| row.modify_index);
         }
+        // The empty prefix covers the whole table, so no scan is needed.
         if text.is_empty() {
             return self.last_change;
         }
+        // Removals count too, or deleting the newest row would move the index backwards.
         let removals = range(&self.tombstones, text).map(|(_, index)| *index);
         let changes = self.list(text).map(|(_, row)| row.modify_index);
         changes.chain(removals).fold(self.last_pruned, Index::max)

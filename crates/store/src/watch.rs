@@ -53,9 +53,10 @@ impl Watches {
         }
     }
 
-    /// Wakes the watchers of `key` if `moved` returns true. `moved` is only called if there are
+    /// Wakes the watchers of `key` if `has_changed` returns true. It is only called if there are
     /// watchers.
     pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
+        // Clone the list out of the map, so that the predicate runs without the shard lock.
         let waiting = self.lists.get(key).map(|entry| Arc::clone(&entry));
         if let Some(waiting) = waiting.filter(|_| moved(key)) {
             waiting.changes.fetch_add(1, Ordering::Release);
@@ -119,11 +120,14 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.wait_list.watchers.fetch_sub(1, Ordering::Relaxed);
+        // Check the count under the shard lock, because a new watcher may register concurrently.
         let unused =
             |_: &Scope, waiting: &mut Arc<WaitList>| waiting.watchers.load(Ordering::Relaxed) == 0;
         self.watches.lists.remove_if_mut(&self.key, unused);
         if let Some(shape) = self.key.shape() {
             let mut shapes = self.watches.lock_shapes();
+            // The last watcher of a shape removes it, so that writes stop looking up that prefix
+            // length.
             if let Some(count @ 2..) = shapes.remove(&shape) {
                 shapes.insert(shape, count - 1);
             }

@@ -77,6 +77,7 @@ impl Writer {
             .into_iter()
             .map(|(index, command)| self.apply_one(index, command, &mut changes));
         let outcomes: Result<Vec<_>, _> = outcomes.collect();
+        // Earlier commands of the batch have already modified the working state.
         let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
         let before = self.publish(&changes)?;
         // A watcher that registers after this check loads the state that was just published.
@@ -98,14 +99,17 @@ impl Writer {
             let what = InvariantViolation("a snapshot that is older than what is applied");
             return Err(corrupt(index, what));
         }
+        // There is nothing to install, but a different digest means that the servers have diverged.
         if index == applied_index {
             let what = InvariantViolation("a snapshot that differs from what the log gave");
             let is_equal = state.digest() == self.state.digest();
             return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
         }
+        // DNS workers cache slots, so the new state must reuse those of the published one.
         let changes = state.take_over_from(&self.published);
         self.state = state;
         let before = self.publish(&changes)?;
+        // A snapshot does not say what changed, so compare the index of every watched scope.
         self.wake(&before, self.shared.watches.keys());
         Ok(())
     }
@@ -133,6 +137,7 @@ impl Writer {
             let what = InvariantViolation("an entry that is not after the last one");
             return Err(corrupt(index, what));
         }
+        // A rejected command still consumes its log index.
         self.state.applied = index;
         changes.start_command();
         let published = &self.published;
@@ -163,6 +168,7 @@ impl Writer {
     }
 
     fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
+        // Compare indexes, because a rolled-back command leaves its watch keys in the batch.
         let moved = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
         for scope in scopes {
             self.shared.watches.wake_if(&scope, moved);
@@ -198,6 +204,7 @@ impl Recovery {
     /// # Errors
     /// [`CorruptState`]: the recovered state is unusable.
     pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), CorruptState> {
+        // Nothing is published during recovery, so the collected changes are discarded.
         let mut changes = Changes::default();
         for (index, command) in batch {
             self.writer.apply_one(index, command, &mut changes)?;
@@ -234,6 +241,8 @@ fn apply_all(
             Err(ApplyError::Rejected(error)) => {
                 if let Some(before) = before {
                     *state = before;
+                    // Name watchers are woken without comparing indexes, so drop the names of the
+                    // undone steps.
                     changes.names.truncate(names_len);
                 }
                 return Ok(Outcome::Refused(error));

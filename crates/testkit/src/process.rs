@@ -37,6 +37,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 fn catch_ignored_signals() -> io::Result<()> {
     let ignored = status(std::process::id())?.sigign;
     for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT] {
+        // Bit N - 1 of the mask stands for signal N.
         if ignored & (1 << (signal as i32 - 1)) != 0 {
             signal_hook::flag::register(signal as i32, Arc::default())?;
         }

@@ -54,6 +54,7 @@ impl FromStr for Address {
 
 /// Explains why `host` is not a valid host name, or returns `None` if it is one.
 fn host_name_problem(host: &str) -> Option<String> {
+    // A trailing dot only marks the name as fully qualified. It is not an empty label.
     let bare = host.strip_suffix('.').unwrap_or(host);
     let port = bare.rsplit_once(':').map(|(_, port)| port);
     let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
@@ -97,6 +98,7 @@ impl Address {
         match text.parse::<IpAddr>() {
             _ if text.is_empty() => Self::None,
             Ok(IpAddr::V4(ip)) => Self::V4(ip),
+            // Any other spelling stays a string, so that it is returned exactly as registered.
             Ok(IpAddr::V6(ip)) if ip.to_string() == text => Self::V6(ip),
             _ => Self::Text(text.into()),
         }

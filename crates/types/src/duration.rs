@@ -59,6 +59,7 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
+    // As in Go, zero is the only number that needs no unit.
     let nanoseconds = if unsigned == "0" {
         0
     } else {
@@ -67,6 +68,7 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
     let seconds = u64::try_from(nanoseconds / SECOND).map_err(|_| invalid(text))?;
     let rest = u32::try_from(nanoseconds % SECOND).map_err(|_| invalid(text))?;
     let length = Duration::new(seconds, rest);
+    // `-0s` is zero, not a negative duration.
     Ok(if negative && nanoseconds > 0 {
         SignedDuration::Negative(length)
     } else {
@@ -78,6 +80,7 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
 pub fn format(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
     let mut text = String::new();
+    // Go prints a duration below one second in the largest unit that fits.
     let (unit, name) = match nanoseconds {
         0 => return "0s".to_owned(),
         1..MICROSECOND => (NANOSECOND, "ns"),
@@ -88,6 +91,7 @@ pub fn format(duration: Duration) -> String {
     if nanoseconds >= HOUR {
         push(&mut text, nanoseconds / HOUR, "h");
     }
+    // Go prints zero minutes after hours too: `24h0m0s`.
     if nanoseconds >= MINUTE {
         push(&mut text, nanoseconds % HOUR / MINUTE, "m");
     }
@@ -129,6 +133,7 @@ fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
         });
         total +=
             to_nanoseconds(number, parse_unit(unit, text, number)?).ok_or_else(|| invalid(text))?;
+        // Go stores a duration as an `i64` of nanoseconds and rejects anything longer.
         if total > MAX_NANOSECONDS {
             return Err(invalid(text));
         }
@@ -148,6 +153,7 @@ fn parse_unit(unit: &str, text: &str, number: &str) -> Result<u128, DurationErro
     match unit {
         _ if number.is_empty() => Err(invalid(text)),
         "ns" => Ok(NANOSECOND),
+        // Go accepts both the micro sign (U+00B5) and the Greek letter mu (U+03BC).
         "us" | "µs" | "μs" => Ok(MICROSECOND),
         "ms" => Ok(MILLISECOND),
         "s" => Ok(SECOND),
@@ -167,6 +173,7 @@ fn parse_unit(unit: &str, text: &str, number: &str) -> Result<u128, DurationErro
 /// malformed or too large.
 fn to_nanoseconds(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    // Either side of the point may be empty (`.5s`, `1.s`), but not both.
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
     }
@@ -175,6 +182,7 @@ fn to_nanoseconds(number: &str, unit: u128) -> Option<u128> {
     } else {
         whole.parse::<u64>().ok()?
     };
+    // Further digits are below a nanosecond, and could overflow the `u64`.
     let fraction = fraction.get(..MAX_FRACTION_DIGITS).unwrap_or(fraction);
     let digits = if fraction.is_empty() {
         0

@@ -1,5 +1,11 @@
-//! The validated data model shared by the whole program: names, addresses, indexes, nodes, services
-//! and checks.
+//! The validated data model shared by the whole program.
+//!
+//! - Identity: `name` (nodes, services, checks, datacenters), `address`, `network` (CIDR ranges).
+//! - Catalog entries: `node`, `service`, `check`, their `meta` and `passthrough` fields, and `wan`
+//!   (address translation and failover).
+//! - Gossip: `member`, `coordinate`.
+//! - Requests: `context` (token, consistency mode, blocking query), `index`, `timestamp`.
+//! - Strings: `duration` and `pattern` (both in Go's syntax), `excerpt`, `inline_string`.
 //!
 //! Every type is valid by construction: a value has passed the checks that its constructor
 //! documents. There are no serde attributes, no I/O and no async code. HTTP, the agent RPC and the

@@ -44,6 +44,7 @@ impl Meta {
         if pairs.is_sorted_by(|(left, _), (right, _)| left < right) {
             return Self(pairs);
         }
+        // Collecting into a map sorts the pairs and keeps the last value of a repeated key.
         let sorted: std::collections::BTreeMap<_, _> = pairs.into_iter().collect();
         Self(sorted.into_iter().collect())
     }
@@ -67,6 +68,7 @@ impl Meta {
     /// The first pair that breaks a rule.
     pub fn validate_for_service(&self) -> Result<(), MetaError> {
         self.validate(|character| !character.is_control())?;
+        // The failover list is stored in the metadata, so a malformed one fails the registration.
         Ok(Failover::from_meta(self).map(drop)?)
     }
 

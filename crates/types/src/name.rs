@@ -126,10 +126,12 @@ fn fold_word(bytes: [u8; 8]) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = 0x80 * ONES;
     let word = u64::from_be_bytes(bytes);
+    // Clear each byte's high bit, so that the additions cannot carry into the next byte.
     let low = word & !HIGH;
     // Set the high bit of each byte that is at least `A`, and of each that is above `Z`.
     let from_a = low + (0x80 - 0x41) * ONES;
     let above_z = low + (0x7f - 0x5a) * ONES;
+    // `!word` excludes non-ASCII bytes, whose low seven bits may look like a capital.
     let capitals = from_a & !above_z & !word & HIGH;
     // Shifting 0x80 right by two gives 0x20, the ASCII case bit.
     word | (capitals >> 2)
@@ -185,6 +187,8 @@ macro_rules! name {
         }
         impl Hash for $name {
             fn hash<H: Hasher>(&self, state: &mut H) {
+                // Names that differ only in case are equal, so they must hash alike. Folding in
+                // chunks avoids an allocation.
                 for part in self.0.as_bytes().chunks(32) {
                     let mut folded = [0; 32];
                     let folded = &mut folded[..part.len()];
@@ -192,6 +196,8 @@ macro_rules! name {
                     folded.make_ascii_lowercase();
                     state.write(folded);
                 }
+                // Terminate as `str` does, so that adjacent names in a compound key cannot run
+                // together.
                 state.write_u8(0xff);
             }
         }

@@ -29,6 +29,7 @@ impl Network {
     pub fn contains(&self, ip: IpAddr) -> bool {
         match (self.address, ip.to_canonical()) {
             (IpAddr::V4(first), IpAddr::V4(ip)) => {
+                // The leading zeros of the XOR are the length of the common prefix.
                 let differing = u32::from(first) ^ u32::from(ip);
                 differing.leading_zeros() >= u32::from(self.prefix)
             }

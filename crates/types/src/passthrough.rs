@@ -23,7 +23,7 @@ impl PassthroughFields {
         &self.0
     }
 
-    /// Makes `own` share the allocation of `other` if both are equal.
+    /// Makes `target` share the allocation of `other` if both are equal.
     pub fn share(own: &mut Option<Self>, other: Option<&Self>) {
         if let (Some(own), Some(other)) = (own, other)
             && own == other

@@ -75,6 +75,7 @@ impl Node {
         let v6 = tagged
             .remove("wan_ipv6")
             .filter(|it| is_second_address(it, &wan, &self.address));
+        // Drop the remaining tags, or DNS would serve LAN addresses to a remote datacenter.
         *tagged = v6.map(|it| ("lan_ipv6".into(), it)).into_iter().collect();
         self.address = wan;
     }
@@ -88,12 +89,14 @@ impl Service {
         let Some(wan) = find_wan_address(|tag| tagged?.get(tag).cloned()) else {
             return;
         };
+        // A tag may override only the port or only the address.
         if wan.port != 0 {
             self.port = wan.port;
         }
         if wan.address.is_none() {
             return;
         }
+        // A second address shares the SRV record of the first, so it must have the same port.
         let v6 = tagged
             .and_then(|all| all.get("wan_ipv6"))
             .cloned()

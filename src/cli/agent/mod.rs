@@ -38,6 +38,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         Err(error) => return Err(fail(&error)),
     };
     print(&format!("{GREETING}\n"));
+    // Hold back log lines until the banner has been printed.
     let gate = LogGate::default();
     let log = logging::install(&config.log, &gate);
     let log = log.map_err(|error| fail(format!("Error starting agent: {error}")))?;
@@ -47,7 +48,9 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         .build()
         .context("cannot start the runtime")?;
     let code = runtime.block_on(serve(&config, log, &gate));
+    // A thread may be stuck in a blocking call, which must not delay the exit.
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    // If startup failed, the lines held back may explain why.
     gate.open();
     match code {
         Ok(0) => Ok(()),
@@ -84,6 +87,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         format: options.config_format,
         variable: environment::variable("LOCAL_CONFIG"),
         fragments: options.hcl.clone(),
+        // Later settings win, so flags override the variables.
         settings: interface_settings(|name| std::env::var(name).ok())?
             .into_iter()
             .chain(options::settings(&matches)?)
@@ -132,6 +136,7 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
         if !interface.chars().all(is_allowed) {
             anyhow::bail!("{name} is {interface:?}, which is not a valid interface name");
         }
+        // A dot, as in the VLAN interface `eth0.7`, must match literally.
         let pattern = interface.replace('.', "[.]");
         let template = format!(
             "{{{{ GetAllInterfaces | include \"name\" \"^{pattern}$\" | include \"type\" \"IPv4\" | attr \"address\" }}}}"
@@ -157,6 +162,7 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     gate.open();
     print("==> herald agent running!\n");
     let stop_request = tokio::select! {
+        // Dropping the future does not cancel the reload, which logs its own result.
         stop_request = signals.wait(leave, || drop(agent.reload())) => stop_request,
         end = agent.wait_for_exit() => StopRequest::from_end(end),
     };

@@ -127,7 +127,7 @@ flags! {
     "max-query-time" Text("duration") => "max_query_time",
     /// Name of this node. Default: the host name.
     "node" Text("name") => "node_name",
-    /// ID of this node, a UUID. Default: a new one.
+    /// ID of this node, a UUID. Default: the ID saved in `-data-dir`, or a new one.
     "node-id" Text("uuid") => "node_id",
     /// File to write the process ID to.
     "pid-file" Text("path") => "pid_file",
@@ -205,6 +205,7 @@ flags! {
 
 impl Flag {
     fn argument(&self) -> Arg {
+        // Match clap's derive, which strips the full stop from doc comments.
         let help = self.help.trim().trim_end_matches('.');
         let flag = Arg::new(self.name).long(self.name);
         let flag = flag.help(help).hide(self.is_hidden);
@@ -228,6 +229,7 @@ impl Flag {
             Kind::Item(_) => SettingValue::Item(text.to_owned()),
             Kind::Pair(form) => {
                 let message = || format!("-{} {text:?} is not of the form {form}", self.name);
+                // Split at the first colon, since the value may contain more.
                 let (key, value) = text.split_once(':').with_context(message)?;
                 SettingValue::Pair(key.to_owned(), value.to_owned())
             }

@@ -61,6 +61,7 @@ impl AgentSelf {
 
     /// Returns the address of each server in the datacenter, with this agent's DNS port.
     pub(super) fn servers(&self, connection: &ConnectionFlags) -> Result<Vec<SocketAddr>> {
+        // Other servers' DNS ports are unknown, so assume that they match this agent's.
         let own = choose_listener(&self.listeners()?, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
@@ -68,6 +69,7 @@ impl AgentSelf {
             !peers.is_empty(),
             "The agent knows no servers: give -dns-addr"
         );
+        // This agent is one of the primaries, but would not answer at the address that is printed.
         if own.ip() != self.member.advertised
             && peers.iter().any(|it| it.ip() == self.member.advertised)
         {
@@ -112,6 +114,7 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     let (HttpAddress::Plain(target) | HttpAddress::Secure(target)) = http else {
         return None;
     };
+    // A host name is not resolved here; the agent's advertised address stands in for it.
     let ip = target.host.parse().unwrap_or(advertised);
     let is_local = target.host == "localhost" || ip.is_loopback() || ip.is_unspecified();
     (!is_local).then_some(ip)
@@ -120,6 +123,7 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
 /// Picks one of the agent's listeners, and replaces a wildcard with a concrete address.
 fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
+    // Fall back to a loopback listener; the caller warns about that.
     let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {
         bail!("DNS is off at this agent: set ports.dns, or name another agent with -dns-addr");
     };

@@ -135,10 +135,12 @@ impl Options {
                 let text = std::fs::read_to_string(&path);
                 let text = text.with_context(|| format!("Cannot read {}", path.display()))?;
                 let secret = text.trim().to_owned();
+                // Validate the secret now, rather than print settings that the name server rejects.
                 parse_tsig_secret(&secret).map_err(|why| anyhow!("{}: {why}", path.display()))?;
                 Some(Key { name, secret })
             }
         };
+        // `-domain` wins over the agent's main domain. `alt_domain` is never used.
         let zone = self.domain.into_iter().chain(domains).next();
         Ok(Primaries {
             servers: servers.into_iter().unique().collect(),

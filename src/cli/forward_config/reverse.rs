@@ -29,6 +29,7 @@ pub(super) fn zones(network: Network) -> Vec<String> {
     // Round up to a label boundary: 8 bits for IPv4, 4 for IPv6.
     let zone_bits = network.prefix.next_multiple_of(label_bits);
     let name = |zone: u128| {
+        // Reverse names list the least significant label first.
         let shifts = (0..zone_bits).step_by(label_bits.into());
         let labels = shifts.map(|shift| (zone >> shift) % (1 << label_bits));
         if network.address.is_ipv4() {
@@ -38,6 +39,7 @@ pub(super) fn zones(network: Network) -> Vec<String> {
         }
     };
     let first = first >> (address_bits - zone_bits);
+    // Each bit added by the rounding doubles the number of zones.
     let offsets = 0..1 << (zone_bits - network.prefix);
     offsets.map(|offset| name(first + offset)).collect()
 }

@@ -42,6 +42,7 @@ pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
         value: Some(BASE64.encode(&entry.value)),
     });
     let mut json = Vec::new();
+    // Tab indentation, as in Consul's exports.
     let mut serializer = Serializer::with_formatter(&mut json, PrettyFormatter::with_indent(b"\t"));
     serde::Serializer::collect_seq(&mut serializer, entries)?;
     Ok(print_line(&json)?)
@@ -96,6 +97,7 @@ impl ImportOptions {
             [data] => load_data(data)?,
             all => bail!("Error! Too many arguments (expected 1, got {})", all.len()),
         };
+        // `null` is an empty export, as in Go.
         let entries: Option<_> = serde_json::from_slice(&json).context("Cannot unmarshal data")?;
         Ok(entries.unwrap_or_default())
     }

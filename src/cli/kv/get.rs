@@ -42,6 +42,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 impl Options {
     async fn get(&self) -> Result<()> {
         let key = key_argument(&self.key)?.unwrap_or_default();
+        // An empty prefix is valid and lists everything.
         ensure!(self.keys || self.recurse || !key.is_empty(), MISSING_KEY);
         let client = self.store.client()?;
         if self.keys {
@@ -75,6 +76,7 @@ impl Options {
         } else {
             entry.value
         };
+        // Bytes rather than a string, because a value need not be UTF-8.
         [label.into_bytes(), value].concat()
     }
 }
@@ -92,6 +94,7 @@ fn details(entry: &Entry) -> String {
             entry.session.as_deref().unwrap_or("-")
         ),
     ];
+    // Align the value with the other fields, but leave no trailing spaces if it is empty.
     let gap = if entry.value.is_empty() { 0 } else { 12 };
     format!("{}\nValue{:gap$}", fields.join("\n"), "")
 }

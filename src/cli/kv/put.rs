@@ -56,6 +56,7 @@ impl Options {
         validate_key(key).context(WRITE_FAILED)?;
         let client = self.store.client()?;
         let written = client.put(key, &value, self.flags, condition).await;
+        // A failed condition is not an HTTP error: the agent returns `false`.
         let success = match (written.context(WRITE_FAILED)?, condition) {
             (true, Condition::Always | Condition::Cas(_)) => "Data written to",
             (true, Condition::Acquire(_)) => "Lock acquired on",

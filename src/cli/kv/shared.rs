@@ -77,6 +77,7 @@ pub(super) fn decode_base64(mut text: Vec<u8>) -> Result<Vec<u8>, DecodeError> {
 /// an error.
 pub(super) fn print_line(data: &[u8]) -> Result<()> {
     let mut out = io::stdout().lock();
+    // Escape only for a terminal, so that scripts and backups get the exact bytes.
     let written = if out.is_terminal() {
         out.write_all(escape_lines(&String::from_utf8_lossy(data)).as_bytes())
     } else {

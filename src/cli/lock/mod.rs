@@ -114,6 +114,7 @@ impl Options {
         let (prefix, program) = words.context("Key prefix and child command must be specified")?;
         let timeout = match self.timeout.or(self.try_for) {
             Some(SignedDuration::Negative(_)) => bail!("Timeout must be positive"),
+            // As in Consul, a timeout of zero means no limit.
             Some(SignedDuration::NonNegative(timeout)) if !timeout.is_zero() => Some(timeout),
             _ => None,
         };
@@ -133,8 +134,11 @@ impl Job<'_> {
     /// Creates the session, runs the program under the lock and cleans up. Returns whether the
     /// program succeeded.
     async fn run(&self) -> Result<bool> {
+        // Listen before creating the session, so that an interrupt always reaches the cleanup
+        // below.
         let mut signals = Signals::listen()?;
         let mut http = self.options.connection.client()?;
+        // A request that outlasts the TTL is useless, since the session may have expired by then.
         http.timeout = TTL;
         let mut parameters = self.options.read.datacenter();
         let sessions = SessionClient::new(http.clone(), parameters.clone());
@@ -143,7 +147,9 @@ impl Job<'_> {
             .await;
         let session = session.context("failed to create session");
         let session = session.context(ACQUISITION_FAILED)?;
+        // A stale read could show the lock as held after another contender has taken it.
         parameters.push("consistent=".to_owned());
+        // Drop empty segments, because the server would redirect such a path.
         let segments = self.prefix.split('/').filter(|it| !it.is_empty());
         let lock = Lock {
             kv: KvClient::new(http, parameters),
@@ -157,6 +163,7 @@ impl Job<'_> {
         let released = lock.release().await;
         // If this fails, the session expires by its TTL.
         drop(sessions.destroy(&session.id).await);
+        // Report errors only now that the session is cleaned up.
         let has_succeeded = outcome?;
         released.context("Lock release failed")?;
         if lock.clean_up().await.context("Lock cleanup failed")? {
@@ -180,6 +187,7 @@ impl Job<'_> {
             (limit, prefix) => format!("Setting up semaphore (limit {limit}) at prefix: {prefix}"),
         });
         self.print_verbose("Attempting lock acquisition");
+        // Biased, so that a pending interrupt or session loss wins over starting the program.
         let acquired = tokio::select! {
             biased;
             () = signals.interrupted() => Ok(false),
@@ -195,6 +203,7 @@ impl Job<'_> {
             Ok(program) => program,
             Err(error) => return Ok(report("Error starting handler", Err(error))),
         };
+        // Whichever comes first: the program exits, the session is lost, or the lock is taken away.
         let failure = tokio::select! {
             outcome = program.wait(signals) => match outcome {
                 WaitOutcome::Exited(status) => {

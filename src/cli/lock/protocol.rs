@@ -65,6 +65,7 @@ impl Lock {
             let read = self.read(poll).await.context("failed to read lock")?;
             let state = self.parse_state(&read.content)?;
             let is_full = state.holders.len() >= self.limit;
+            // Do not attempt a write while all slots are taken; just wait for a change.
             if !is_full
                 && self
                     .try_acquire(state)
@@ -123,6 +124,7 @@ impl Lock {
         }
         for _ in 0..MAX_RELEASE_ATTEMPTS {
             let mut state = self.parse_state(&self.read(None).await?.content)?;
+            // Retry only if the check-and-set lost a race with another contender.
             if !state.holders.remove(&self.session) || self.write_holders(state).await? {
                 break;
             }
@@ -136,6 +138,7 @@ impl Lock {
         if !state.holders.is_empty() {
             return Ok(false);
         }
+        // Check-and-set, so that the key survives if someone acquires it in the meantime.
         Ok(state.cas == 0 || self.kv.delete(&self.key(), Some(state.cas)).await?)
     }
 
@@ -176,6 +179,7 @@ impl Lock {
     }
 
     async fn read(&self, poll: Option<BlockingQuery>) -> Result<Indexed<Vec<Entry>>, RequestError> {
+        // A semaphore also needs the contender keys, to tell which holders are alive.
         if self.limit > 1 {
             return self.kv.list(&self.directory, poll).await;
         }
@@ -192,6 +196,7 @@ impl Lock {
         let key = self.key();
         let shared = entries.iter().find(|entry| entry.key == key);
         match shared {
+            // Without the shared key nobody is a holder, even if contender keys exist.
             None => sessions.clear(),
             Some(entry) if self.limit == 1 => ensure!(
                 entry.flags == LOCK_FLAGS,
@@ -199,6 +204,7 @@ impl Lock {
             ),
             Some(entry) => {
                 let listed = self.listed_holders(entry)?;
+                // A holder must be both listed and alive. The next write prunes the dead ones.
                 sessions.retain(|session| listed.contains_key(session));
             }
         }

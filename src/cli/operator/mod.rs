@@ -109,6 +109,7 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
     let same = members.iter().filter(|it| it.tag("id") == server.id);
     let statuses: Vec<_> = same.map(Member::status).collect();
     match statuses.first() {
+        // Without gossip information, assume that a non-leader is a follower.
         _ if members.is_empty() || statuses.contains(&"alive") => "follower",
         Some(status) => status,
         None => "unknown",

@@ -21,7 +21,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "path")]
     data_dir: Option<PathBuf>,
     /// ID of the one server whose data to keep. One is enough: the server with the highest term,
-    /// and among those the highest position, has everything that the others have.
+    /// and among those the highest index, has everything that the others have.
     #[arg(long, value_name = "id")]
     keep: Vec<NodeId>,
 }
@@ -46,11 +46,13 @@ async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit
     let result = match keep {
         None => Ok(describe(&server, &data_dir)),
         Some(id) if server.id() == id.into() => continue_alone(&mut server).await,
+        // A mistyped ID must not make every server discard its log.
         Some(id) if !server.servers().iter().any(|it| it.id == id.into()) => {
             Err(RecoverError::Unknown(id.into()))
         }
         Some(id) => move_log_aside(&server, id),
     };
+    // Close the log even if recovery failed.
     server.close().await;
     Ok(result?)
 }

@@ -86,6 +86,7 @@ fn register(arguments: &[String]) -> Result<(), Exit> {
             return Err(anyhow::anyhow!(error).into());
         }
         (Some(name), []) => vec![from_flags(name, &options)?],
+        // All files are validated before the first registration.
         (None, files) => from_files(files)?,
     };
     let client = options.connection.client()?;
@@ -123,6 +124,7 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
                 let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
                 let advice = suggest_id(&id, &registered);
                 eprintln!("This agent has no service with the id {id:?}{advice}");
+                // Continue with the other services, and fail at the end.
                 outcome = Err(Exit::Code(1));
             }
             result => {
@@ -162,6 +164,7 @@ fn flags_and_files_error() -> anyhow::Error {
 
 fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
     let members = service.as_object()?;
+    // Files may spell a key in any case.
     let found = members
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(key));
@@ -214,6 +217,7 @@ fn split_pairs<'a>(
 }
 
 fn tagged_address(target: &str) -> Result<Value> {
+    // Split at the last colon, since an IPv6 address contains others.
     let (address, port) = target
         .rsplit_once(':')
         .with_context(|| format!("-tagged-address {target:?} is not of the form address:port"))?;
@@ -272,6 +276,7 @@ fn service_for_api(service: Value) -> Value {
                 translated.insert(key, weights_for_api(value));
                 continue;
             }
+            // A real list, which must stay a list even with one element.
             "tags" => {
                 translated.insert(key, value);
                 continue;
@@ -329,6 +334,7 @@ fn check_for_api(check: Value) -> Value {
         let key = key.replace('_', "").to_ascii_lowercase();
         match key.as_str() {
             "id" => ("checkid".to_owned(), unwrap_single(value)),
+            // Real lists, which must stay lists even with one element.
             "args" | "scriptargs" => (key, value),
             _ => (key, unwrap_single(value)),
         }

@@ -20,6 +20,7 @@ use herald_base::document::{Entry, MAX_DEPTH, Node, Problem, SourceLocation, Val
 /// # Errors
 /// Returns the first syntax error, with its line.
 pub(super) fn parse(source: &str, text: &str) -> Result<Node, Problem> {
+    // HCL version 1 accepts JSON too.
     if text.trim_start().starts_with('{') {
         return Node::parse(source, text);
     }
@@ -75,6 +76,7 @@ impl Parser<'_> {
         while !self.consume_if(end)? {
             let entry = self.item(depth)?;
             add_member(&mut entries, entry);
+            // Commas between members are optional.
             self.consume_if(&Token::Comma)?;
         }
         Ok(entries)
@@ -89,6 +91,7 @@ impl Parser<'_> {
                 return Err(self.problem(line, message));
             }
         };
+        // Words and strings after the key are labels, until `=` or `{` shows which form this is.
         let mut labels = Vec::new();
         loop {
             match self.next_token()? {
@@ -124,10 +127,12 @@ impl Parser<'_> {
             value: Value::Object(entries.map_err(|error| error.with_parent(&key))?),
         };
         match labels {
+            // `service "web" { … }` names the service.
             [name] if is_repeatable(&key) => {
                 self.apply_label(&mut node, name, line)
                     .map_err(|error| error.with_parent(&key))?;
             }
+            // `a "b" "c" { … }` is short for `a { b { c { … } } }`.
             labels => {
                 node = labels
                     .iter()
@@ -167,6 +172,7 @@ impl Parser<'_> {
 
     fn value(&mut self, depth: usize) -> Result<Node, Problem> {
         let (token, line) = self.next_token()?;
+        // The parser is recursive, so unbounded nesting would overflow the stack.
         self.validate_depth(line, depth)?;
         let value = match token {
             Token::Text(text) => Value::Text(text),
@@ -196,6 +202,7 @@ impl Parser<'_> {
         let mut items = Vec::new();
         while !self.consume_if(&Token::ListClose)? {
             items.push(self.value(depth + 1)?);
+            // List items need commas, though the one after the last item is optional.
             if !self.consume_if(&Token::Comma)? {
                 let (found, line) = self.next_token()?;
                 if found == Token::ListClose {
@@ -227,6 +234,7 @@ fn add_member(entries: &mut Vec<Entry>, other: Entry) {
         entries.push(other);
         return;
     };
+    // A second `service` or `check` block is another definition, not more fields of the first.
     if is_repeatable(&other.key) {
         entry.node.wrap_in_list();
     }
@@ -246,6 +254,7 @@ fn add_member(entries: &mut Vec<Entry>, other: Entry) {
                 location: other.node.location,
                 value,
             };
+            // Remember where the overridden value was, for the duplicate key warning.
             entry.replaces = Some(std::mem::replace(&mut entry.location, other.location));
         }
     }

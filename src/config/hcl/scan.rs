@@ -90,6 +90,7 @@ impl<'a> Scanner<'a> {
                 let predicate = |ch: char| ch.is_alphanumeric() || "_-.".contains(ch);
                 Token::Word(self.take_while(predicate).to_owned())
             }
+            // Probably JSON or YAML syntax, which deserves a specific hint.
             (None, ':') => return Err((line, "found :, write key = value".to_owned())),
             (None, other) => return Err((line, format!("{other:?} does not belong here"))),
         };
@@ -127,6 +128,7 @@ impl<'a> Scanner<'a> {
                 let inner = self.rest.get(2..).and_then(|inner| inner.find("*/"));
                 let inner =
                     inner.ok_or_else(|| (line, "the comment /* does not end".to_owned()))?;
+                // 4 is the length of `/*` and `*/`.
                 let (comment, rest) = self.rest.split_at(inner + 4);
                 self.line += comment.matches('\n').count();
                 self.rest = rest;
@@ -143,6 +145,7 @@ impl<'a> Scanner<'a> {
             match self.next() {
                 Some('"') => return Ok(text),
                 Some('\\') => text.push(self.escape()?),
+                // Quotes and newlines inside `${…}` do not end the string.
                 Some('$') if self.rest.starts_with('{') => {
                     text.push('$');
                     self.interpolation(&mut text, line)?;
@@ -166,6 +169,7 @@ impl<'a> Scanner<'a> {
                 '{' => depth += 1,
                 '}' if depth == 1 => return Ok(()),
                 '}' => depth -= 1,
+                // An escaped brace does not change the depth.
                 '\\' => text.extend(self.next()),
                 _ => {}
             }
@@ -188,6 +192,7 @@ impl<'a> Scanner<'a> {
             Some('x') => (2, 16),
             Some('u') => (4, 16),
             Some('U') => (8, 16),
+            // An octal escape has no letter, so its first digit is already consumed.
             Some(digit @ '0'..='7') => {
                 let digits = format!("{digit}{}", self.digits(2));
                 return decode_char(&digits, 3, 8).ok_or_else(|| bad_escape(line, &digits));
@@ -245,7 +250,9 @@ impl<'a> Scanner<'a> {
     fn number(&mut self, line: usize) -> Result<Token, ScanError> {
         let mut end = 0;
         let mut previous = ' ';
+        // Take the whole word, so that `1x` is one invalid number rather than two tokens.
         for ch in self.rest.chars() {
+            // A sign belongs to the number only at its start or after an exponent.
             let sign = "+-".contains(ch) && (end == 0 || "eE".contains(previous));
             if !(ch.is_ascii_alphanumeric() || ch == '.' || sign) {
                 break;
@@ -294,9 +301,11 @@ fn parse_integer(text: &str) -> Option<Number> {
     let hexadecimal = digits.strip_prefix("0x").or(digits.strip_prefix("0X"));
     let (digits, radix) = match (hexadecimal, digits.strip_prefix('0')) {
         (Some(digits), _) => (digits, 16),
+        // As in Go, a leading zero means octal.
         (None, Some(octal)) if !octal.is_empty() => (octal, 8),
         _ => (digits, 10),
     };
+    // `from_str_radix` would accept a sign here.
     if !digits.chars().all(|digit| digit.is_digit(radix)) {
         return None;
     }
@@ -304,6 +313,7 @@ fn parse_integer(text: &str) -> Option<Number> {
     let unsigned = || u64::from_str_radix(digits, radix).ok().map(Number::from);
     match signed {
         Ok(number) => Some(number.into()),
+        // Too large for `i64`, but it may still fit `u64`.
         Err(_) if sign.is_empty() => unsigned(),
         Err(_) => None,
     }
@@ -311,6 +321,7 @@ fn parse_integer(text: &str) -> Option<Number> {
 
 fn parse_float(text: &str) -> Option<Number> {
     let plain = |ch: char| ch.is_ascii_digit() || ".eE+-".contains(ch);
+    // Excludes `inf` and `NaN`, and integers that overflowed or are invalid octal.
     if !text.chars().all(plain) || !text.contains(['.', 'e', 'E']) {
         return None;
     }

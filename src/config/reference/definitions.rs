@@ -107,6 +107,7 @@ pub(super) fn fields(list: &Shape, descriptions: &str) -> String {
     if fields.is_empty() {
         return table;
     }
+    // Any field left without a description must be an unsupported one.
     let unsupported = fields.iter().map(|(name, shape)| {
         assert_eq!(*shape, Shape::Unsupported, "{name} has no description");
         format!("`{name}`")

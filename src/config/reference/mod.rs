@@ -108,6 +108,8 @@ fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
         let heads = ["key", "meaning", "value", "default", "change requires"];
         let rows = rows
             .into_iter()
+            // Ignore the backticks, so that a name sorts before the longer names that it is a
+            // prefix of.
             .sorted_by_key(|row| row[0].replace('`', " "));
         format!("### {title}\n\n{}", table(heads, rows))
     });
@@ -118,12 +120,14 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
     let name = names[0];
     assert!(!key.doc.is_empty(), "{name} has no doc comment");
     assert!(!key.doc.contains("[`"), "{name} has a link to Rust code");
+    // TLS settings can also be written inside the `tls` block.
     let is_spelling = |path: &&str| path.starts_with("tls.") && path.ends_with(&format!(".{name}"));
     let spellings = keys.keys().map(String::as_str).filter(is_spelling);
     let spellings = names.iter().copied().chain(spellings);
     let flag = flags.get(name).map(|flag| format!("flag `-{flag}`"));
     let mut all = spellings.map(|name| format!("`{name}`")).chain(flag);
     let values = values(&keys[name]);
+    // A default stated in the doc comment replaces the field's value, which may depend on the host.
     let (meaning, default) = match key.doc.split_once(" Default: ") {
         Some((meaning, default)) => (meaning, default.trim_end_matches('.').to_owned()),
         None => (&*key.doc, default(&key.value, &values)),
@@ -161,6 +165,7 @@ fn default(debug: &str, values: &str) -> String {
         _ if bare.is_empty() || bare == "None" => return "none".to_owned(),
         Ok(SignedDuration::NonNegative(time)) if values.starts_with("a duration") => {
             let text = duration::format(time);
+            // Shorten Go's `1h0m0s` to `1h`.
             text.replace("m0s", "m").replace("h0m", "h")
         }
         Ok(SignedDuration::NonNegative(time)) => time.as_secs().to_string(),

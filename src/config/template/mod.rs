@@ -55,6 +55,7 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
         let Word::Name(name) = name else {
             return Err(format!("{name} is not a function name"));
         };
+        // The first stage is a source of interfaces; later ones filter or format them.
         piped = Some(match piped {
             None => evaluate_source(name, arguments, interfaces)?,
             Some(PipeValue::Interfaces(selection)) => evaluate_stage(name, arguments, selection)?,
@@ -89,6 +90,7 @@ impl std::fmt::Display for Word {
 /// Tokenizes a template and splits it into pipeline stages at `|`.
 fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
     let mut stages = vec![Vec::new()];
+    // Drop Go's whitespace trim markers, as in `{{- … -}}`.
     let mut chars = template.trim_matches('-').chars().peekable();
     while let Some(&ch) = chars.peek() {
         let word = match ch {
@@ -126,6 +128,7 @@ fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String,
     while let Some(ch) = chars.next() {
         match ch {
             ch if ch == quote => return Ok(text),
+            // As in Go, a string in backticks has no escapes.
             '\\' if quote == '"' => match chars.next() {
                 Some(escaped @ ('\\' | '"')) => text.push(escaped),
                 other => {
@@ -160,6 +163,7 @@ fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<
         ("GetPublicIPs", []) => join(&usable(all, false), "address", " "),
         ("GetInterfaceIP", [Word::Text(pattern)]) => {
             let mut selection = matching_interfaces(all, pattern)?;
+            // Skip loopback and link-local addresses, which other machines cannot reach.
             selection.retain(Interface::is_forwardable);
             Ok(first_address(&selection))
         }
@@ -191,6 +195,8 @@ fn evaluate_stage(
             drop(selection.drain(..number(count)?.min(selection.len())));
         }
         ("attr", [Word::Text(name)]) => {
+            // An empty selection yields an empty string. The caller decides whether that is an
+            // error.
             let value = selection
                 .first()
                 .map(|iface| attribute(iface, name))
@@ -290,6 +296,7 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
         "flag" | "flags" => {
             let flags: Vec<fn(&Interface) -> bool> =
                 value.split('|').map(flag).collect::<Result<_, _>>()?;
+            // Flags must all match, whereas networks and RFCs are alternatives.
             Box::new(move |iface| flags.iter().all(|flag| flag(iface)))
         }
         "size" => {

@@ -55,8 +55,7 @@ pub(super) enum FieldType {
     /// A map of strings. Supports `in` and `contains` (a key) and `is empty`; each key selects a
     /// string.
     Pairs,
-    /// A map of addresses with ports. Like [`Kind::Pairs`], with `Address` and `Port` below each
-    /// key.
+    /// A map of addresses with ports. Like `StringMap`, with `Address` and `Port` below each key.
     AddressMap,
     /// One entry of that map. It has no operators; only its subfields can be compared.
     AddressEntry,
@@ -81,7 +80,7 @@ pub enum RowKind {
     Member,
 }
 
-/// Declares the fields of a row, each with its variant, selector, [`Kind`] and value. With
+/// Declares the fields of a row, each with its variant, selector, `FieldType` and value. With
 /// variants, reading a field is one `match`, which can be inlined, unlike a function pointer.
 macro_rules! fields {
     ($kind:ident: $fields:ident of $row:ident: $type:ident {
@@ -199,6 +198,7 @@ impl Row for HealthRow<'_> {
                 NodeRow { node, datacenter }.value_of(field)
             }
             Field::Checks => {
+                // The node's checks count for each of its instances.
                 let mut node_checks = self.node.node_checks();
                 let is_empty = self.instance.checks.is_empty() && node_checks.next().is_none();
                 Value::List { is_empty }
@@ -221,6 +221,7 @@ impl RowKind {
     /// such field.
     fn selector(self, field: Field, name: &str) -> Option<String> {
         Some(match (self, field) {
+            // Catalog rows are flat, so Consul prefixes their field names instead of nesting them.
             (Self::Catalog, Field::Node(NodeField::Meta)) => "NodeMeta".to_owned(),
             (Self::Catalog, Field::Service(ServiceField::Name)) => "ServiceName".to_owned(),
             (Self::Catalog, Field::Service(_)) => format!("Service{name}"),
@@ -295,6 +296,7 @@ impl SelectorTarget {
                 field,
                 part,
                 kind,
+                // Only a health row has several checks.
                 repeated: rows == RowKind::Health && matches!(field, Field::Check(_)),
             })
         })

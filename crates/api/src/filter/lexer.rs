@@ -99,6 +99,7 @@ impl<'a> Lexer<'a> {
             '"' | '`' => Token::Quoted(self.string()?),
             '-' | '0'..='9' => Token::Number(self.number()?),
             'a'..='z' | 'A'..='Z' => self.path()?,
+            // The character is not consumed. The parser rejects this token, so it cannot loop.
             _ => Token::Unknown,
         };
         Ok((token, start))
@@ -162,6 +163,7 @@ impl<'a> Lexer<'a> {
             number.extend(self.bump());
         }
         let digits = self.digits()?;
+        // Go would read the value as octal, which is rarely what the user means.
         if digits.len() > 1 && digits.starts_with('0') {
             let text = "a number cannot have a leading zero; put other values in quotes";
             return Err(SyntaxError::other(self.position, text));
@@ -196,6 +198,7 @@ impl<'a> Lexer<'a> {
         loop {
             let position = self.position;
             match self.bump() {
+                // Point at the opening quote, which is more helpful than the end of the input.
                 None => return Err(SyntaxError::other(start, "string has no closing quote")),
                 ch if ch == quote => return Ok(text),
                 Some('\\') if quote == Some('"') => text.push(self.escape(position)?),
@@ -206,6 +209,7 @@ impl<'a> Lexer<'a> {
 
     /// Reads the escape whose backslash is at `position`.
     fn escape(&mut self, position: Position) -> Result<char, SyntaxError> {
+        // These are Go's escapes. The numeric ones yield the number of hex digits that follow.
         let digits = match self.bump() {
             Some(ch @ ('"' | '\\')) => return Ok(ch),
             Some('a') => return Ok('\x07'),
@@ -257,6 +261,7 @@ impl<'a> Lexer<'a> {
         } else {
             self.position.column += 1;
         }
+        // Columns count characters, but the offset counts bytes.
         self.position.offset += ch.len_utf8();
         Some(ch)
     }

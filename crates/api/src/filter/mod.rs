@@ -104,6 +104,7 @@ impl Filter {
     /// [`FilterError`] if the filter is invalid or empty. Do not call this for a request without a
     /// filter.
     pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
+        // Check the length first, to bound the work of parsing.
         if text.len() > MAX_FILTER_BYTES {
             return Err(FilterError::Length(text.len()));
         }

@@ -1,4 +1,4 @@
-//! A recursive-descent parser for filters: `parse_not` binds tighter than `and`, and `and` tighter than
+//! A recursive-descent parser for filters: `not` binds tighter than `and`, and `and` tighter than
 //! `or`.
 
 use super::lexer::{Lexer, Position, SyntaxError, Token};
@@ -36,6 +36,7 @@ pub(super) fn parse(text: &str) -> Result<Expression, SyntaxError> {
         conditions: 0,
     };
     let expression = parser.parse_or(0)?;
+    // Trailing input is an error, or a typo would silently shorten the filter.
     match parser.token {
         Token::End => Ok(expression),
         _ => Err(SyntaxError::expected(parser.position, AFTER)),
@@ -96,6 +97,7 @@ impl Parser<'_> {
 
     /// Parses the rest of a condition whose first token is `first`.
     fn parse_condition(&mut self, first: Token) -> Result<Expression, SyntaxError> {
+        // Every condition is evaluated for every row, so their number is limited.
         self.conditions += 1;
         if self.conditions > MAX_CONDITIONS {
             let text = format!("more than {MAX_CONDITIONS} conditions");
@@ -103,6 +105,7 @@ impl Parser<'_> {
         }
         let condition = match first {
             Token::Path { parts, indexed } => self.parse_after_path(parts, indexed)?,
+            // A literal can only start `value [not] in selector`.
             Token::Number(value) | Token::Quoted(value) => {
                 let negated = self.negation_before("in")?;
                 self.parse_in_selector(value, negated)?
@@ -127,6 +130,7 @@ impl Parser<'_> {
         }
         if self.eat_word("is")? {
             let negated = self.negation_before("empty")?;
+            // `negation_before` only peeked at `empty`; consume it.
             self.advance()?;
             return Ok(condition(parts, Operator::Empty, negated));
         }
@@ -145,6 +149,7 @@ impl Parser<'_> {
                 negated,
             ));
         }
+        // After `not`, fewer operators are possible.
         if negated {
             let words = &["\"contains\"", "\"in\"", "\"matches\""];
             return Err(SyntaxError::expected(self.position, words));
@@ -184,6 +189,7 @@ impl Parser<'_> {
 
     fn parse_value(&mut self) -> Result<String, SyntaxError> {
         let value = match &self.token {
+            // A bare word such as `web.example.net` lexes as a path; join it again.
             Token::Path {
                 parts,
                 indexed: false,
@@ -224,6 +230,7 @@ impl Parser<'_> {
     }
 }
 
+/// Returns the only part as is, or else combines the parts with `join`.
 fn single_or(parts: Vec<Expression>, join: fn(Vec<Expression>) -> Expression) -> Expression {
     <[_; 1]>::try_from(parts).map_or_else(join, |[only]| only)
 }

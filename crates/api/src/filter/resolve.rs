@@ -68,6 +68,7 @@ impl Resolver {
                 reason,
             })
         };
+        // Convert the value now, so that evaluating a row cannot fail.
         let comparison = match (&condition.operator, target.kind) {
             (Operator::Equal(value), FieldType::Text) => Comparison::String(value.as_str().into()),
             (Operator::Equal(value), FieldType::Number) => {
@@ -97,6 +98,7 @@ impl Resolver {
     }
 
     fn compile(&mut self, expression: &str) -> Result<Pattern, FilterError> {
+        // Check before compiling: each pattern costs time and memory.
         self.regex_count += 1;
         if self.regex_count > MAX_REGEXES {
             return Err(FilterError::TooManyRegexes);
@@ -115,6 +117,7 @@ fn parse_int(text: &str) -> Result<i64, String> {
         [b'0', b'x' | b'X', ..] => (16, &digits[2..]),
         [b'0', b'b' | b'B', ..] => (2, &digits[2..]),
         [b'0', b'o' | b'O', ..] => (8, &digits[2..]),
+        // As in Go, a bare leading zero means octal.
         [b'0', _, ..] => (8, &digits[1..]),
         _ => (10, digits),
     };
@@ -123,6 +126,7 @@ fn parse_int(text: &str) -> Result<i64, String> {
     if digits.starts_with(['+', '-']) {
         return reason("invalid syntax");
     }
+    // Parse with the sign attached, or `i64::MIN` would overflow.
     match i64::from_str_radix(&format!("{sign}{digits}"), base) {
         Ok(number) => Ok(number),
         Err(error) => match error.kind() {

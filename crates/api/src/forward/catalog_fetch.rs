@@ -52,6 +52,7 @@ impl Forwarder {
         // Block until any one list changes, then read the other indexes without blocking.
         let (first, position, _) = select_all(polls).await;
         let mut index = first?;
+        // That list's index is already known.
         methods.remove(position);
         for other in methods {
             index = index.max(self.fetch_index(&non_blocking, other).await?);
@@ -95,6 +96,8 @@ impl Forwarder {
             ..NodeRequest::default()
         });
         let mut fragment = Fragment::default();
+        // `Health.NodeChecks` returns only checks, so the node and its services need a separate
+        // call.
         if let CatalogSubset::Node(_) = subset {
             let bytes = self
                 .read(context, catalog::NodeServices::METHOD, &request)

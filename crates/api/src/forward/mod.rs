@@ -95,6 +95,8 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
+        // Blocking queries hold a permit for minutes, so they have their own callers and cannot
+        // starve short calls.
         let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
             Some(_) if is_stale => (&servers.blocking_queries, self.config.wait_time(context)),
             Some(_) => (
@@ -103,6 +105,7 @@ impl Forwarder {
             ),
             None => (&servers.calls, Duration::ZERO),
         };
+        // Note the server before the call, because the rotation may change during the wait.
         let target = servers.rotation.first();
         let response = self
             .send_hedged(caller, context, wait, method, request)
@@ -152,6 +155,7 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let mut header = WriteHeader::new(context, self.config.target_datacenter(context));
+        // The mark stops the receiver from forwarding the call across the WAN a second time.
         header.crossed_wan = self.servers.path == ServerPath::Wan;
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
@@ -173,12 +177,14 @@ impl Forwarder {
             return send(timeout(context, CALL_TIMEOUT)).await;
         }
         let limit = timeout(context, WAN_READ_TIMEOUT);
+        // Hedge only a non-blocking read: a blocking query is slow by design.
         let Some(server) = rotation
             .first()
             .filter(|_| wait.is_zero() && rotation.len() > 1)
         else {
             return Box::pin(send(limit)).await;
         };
+        // Leave at least half of the timeout for the second attempt.
         let (mut first, budget) = (Box::pin(send(limit)), HEDGE_DELAY.min(limit / 2));
         if let Ok(response) = tokio::time::timeout(budget, &mut first).await {
             return response;
@@ -186,6 +192,7 @@ impl Forwarder {
         // Rotate the slow server away, so that the second attempt goes to another one.
         rotation.mark_failed(server);
         let second = Box::pin(send(limit.saturating_sub(budget)));
+        // The first success wins. A failure counts only once both attempts have failed.
         match select(first, second).await {
             Either::Left((Ok(response), _)) | Either::Right((Ok(response), _)) => Ok(response),
             Either::Left((Err(error), other)) | Either::Right((Err(error), other)) => {
@@ -217,17 +224,22 @@ impl Forwarder {
         let (mut retries, mut budget) = (RetryBudget::default(), limit);
         let servers = self.servers.len();
         loop {
+            // A read that is not stale must fail quickly without a reachable server, because lock
+            // holders rely on it.
             if context.consistency != Consistency::Stale {
                 self.servers.calls.ensure_reachable().await?;
             }
             let (target, sent) = (self.servers.rotation.first(), clock::now());
             match caller.call_with(method, &request, deadline).await {
+                // A read changes nothing, so it is safe to send again.
                 Err(CallerError::Call(CallError::Broken(error)))
                     if retries.should_retry(servers, sent, clock::now())
                         && clock::now() < deadline =>
                 {
                     tracing::debug!("retrying {method}: {error}");
                 }
+                // The remote server could not reach its leader. Try another after a short delay, by
+                // which time there may be a new one.
                 Err(CallerError::Call(CallError::Remote(text)))
                     if self.servers.path == ServerPath::Wan
                         && is_forwarding_failure(&text)

@@ -22,6 +22,7 @@ impl RetryBudget {
     /// Records a call that was `sent` and failed `now`. Returns whether to try another of the
     /// `servers`.
     pub(super) fn should_retry(&mut self, servers: usize, sent: Instant, now: Instant) -> bool {
+        // The earlier failures belong to a past outage, so start counting again.
         if now > sent + HEALTHY_AFTER {
             *self = Self::default();
         }

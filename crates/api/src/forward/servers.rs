@@ -75,6 +75,7 @@ impl Servers {
         tasks: &Tasks,
     ) -> Self {
         let mut config = config.clone();
+        // A remote server's certificate names its own datacenter.
         config.tls = config.tls.map(|tls| tls.for_datacenter(datacenter));
         config.dial_timeout = WAN_DIAL_TIMEOUT;
         config.mux.ping_interval = WAN_PING_INTERVAL;
@@ -105,6 +106,7 @@ impl Servers {
         let default_limit = pool.max_streams();
         let (blame, max_waits, max_follows) = match path {
             ServerPath::Local => (RotatePolicy::AnyError, default_limit, MAX_VIEW_WATCHES),
+            // An error relayed from another datacenter says nothing about the local server.
             ServerPath::Relayed => (
                 RotatePolicy::ConnectionErrors,
                 default_limit,
@@ -155,6 +157,7 @@ impl Servers {
     /// Sets whether any of the servers runs Consul. Default: false.
     pub fn set_consul(&self, has_consul: bool) {
         self.has_consul.store(has_consul, Ordering::Relaxed);
+        // Consul's servers do not implement heartbeats.
         self.heartbeats_from
             .store((!has_consul).then(|| clock::now().into()));
     }
@@ -176,6 +179,7 @@ impl Servers {
             .load()
             .as_deref()
             .is_some_and(|&(time, failed)| {
+                // A failed stale read implies that all reads fail, but not the reverse.
                 let is_comparable =
                     failed == Consistency::Stale || consistency != Consistency::Stale;
                 is_comparable && clock::now() < time + UNREACHABLE_PERIOD

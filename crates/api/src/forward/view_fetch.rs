@@ -79,6 +79,7 @@ impl Forwarder {
     ) -> Result<ViewUpdate, MethodError> {
         let context = RequestContext {
             token: read.token.clone(),
+            // A polled read is repeated on a timer instead of blocking.
             index: (!read.is_polled).then_some(options.index),
             ..self.view_context(options)
         };
@@ -96,6 +97,7 @@ impl Forwarder {
                 if options.is_watch
                     && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
             {
+                // The maximum index keeps the removal from being discarded as out of date.
                 Ok(ViewUpdate {
                     index: Index(u64::MAX),
                     last_contact: Duration::ZERO,
@@ -114,6 +116,7 @@ impl Forwarder {
     ) -> Result<ViewUpdate, MethodError> {
         let request = encode(&ServiceRequest {
             service_name: name.as_str().into(),
+            // DNS decides for itself whether to omit instances on unreachable nodes.
             include_unreachable: true,
             ..ServiceRequest::default()
         });
@@ -156,6 +159,7 @@ impl Forwarder {
         let (state, update) = self
             .fetch_rows(method, &request, ResponseRows::Nodes, options)
             .await?;
+        // A node takes precedence, which also saves the more expensive service query.
         if let Some(entry) = state.nodes().next() {
             let owner = AddressOwner::Node(entry.node.name.clone());
             return Ok(update.with_content(Some(ViewContent::Owner(owner))));
@@ -203,6 +207,7 @@ impl Forwarder {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
+        // Watches have their own permits, so that they cannot delay first lookups.
         let (caller, wait) = if options.is_watch {
             (&self.servers.view_watches, options.wait)
         } else {
@@ -220,6 +225,7 @@ impl Forwarder {
     ) -> Option<ViewUpdate> {
         let servers = &self.servers;
         let server = servers.rotation.first()?;
+        // Returns early as well if the servers run Consul, which has no heartbeats.
         if clock::now() < *servers.heartbeats_from.load_full()? {
             return None;
         }
@@ -227,11 +233,14 @@ impl Forwarder {
             index: index.0,
             wait: u64::try_from(wait.as_nanos()).ok()?,
         });
+        // Allow for the server's jitter of up to a sixteenth.
         let deadline = clock::now() + wait + wait / 16 + limit;
         let response = servers
             .view_watches
             .call(HEARTBEAT, &request, deadline)
             .await;
+        // An error from the server itself, unlike a broken connection, means that it does not
+        // support heartbeats.
         if let Err(CallerError::Call(CallError::Remote(_))) = &response {
             let later = clock::now() + HEARTBEAT_RETRY;
             servers.heartbeats_from.store(Some(later.into()));
@@ -252,6 +261,7 @@ fn empty_update(meta: QueryMeta<'_>) -> ViewUpdate {
     ViewUpdate {
         index: meta.index,
         last_contact: meta.last_contact,
+        // A server may still name a leader that it has not heard from for a long time.
         has_leader: meta.known_leader && meta.last_contact <= MAX_LAST_CONTACT,
         content: None,
     }

@@ -103,6 +103,8 @@ impl Read for ListServices {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
+        // Without a selection on instances, use the tags that the catalog already tracks per
+        // service.
         let services: Vec<(_, Vec<_>)> = if self.0.depends_on_instances() {
             let services = self.0.matching_service_tags(state, datacenter).into_iter();
             services
@@ -177,10 +179,12 @@ impl Read for ServiceNodes {
 
     fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
         let address = Some(&request.service_address).filter(|text| !text.is_empty());
+        // A lookup by address searches all services, so it needs no name.
         let service = match address {
             Some(_) => ServiceSelector::with_optional_name(request, RowKind::Catalog)?,
             None => ServiceSelector::new(request, RowKind::Catalog)?,
         };
+        // Mesh requests must match nothing, so they ignore the address too.
         let address = address
             .filter(|_| !service.in_mesh)
             .map(|text| Address::from_text(text));
@@ -188,6 +192,7 @@ impl Read for ServiceNodes {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        // No scope covers a single address; any service or node may change the result.
         if self.address.is_some() {
             return vec![WatchKey::Services, WatchKey::Nodes];
         }
@@ -197,6 +202,7 @@ impl Read for ServiceNodes {
 
     fn estimated_rows(&self, state: &State) -> usize {
         match self.address {
+            // A lookup by address scans every instance.
             Some(_) => usize::MAX,
             None => self.service.estimated_rows(state),
         }

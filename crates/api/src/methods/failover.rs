@@ -60,6 +60,8 @@ impl Api {
                 for datacenter in datacenters.collect::<Vec<Datacenter>>() {
                     reads.push(self.probe_datacenter(caller, &name.name, datacenter));
                 }
+                // `join_all` preserves order, so this is the first in policy order, not the
+                // fastest.
                 let first = join_all(reads).await.into_iter().flatten().next();
                 name.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
             });
@@ -86,6 +88,7 @@ impl Api {
             health_filter: HealthFilter::NotCritical as i64,
             ..ServiceRequest::default()
         };
+        // A datacenter that fails or times out counts as having no instance.
         let response = self.read::<ServiceNodes>(&context, &request).await.ok()?;
         let has_instance = response.encode_now(|mut rows| rows.next().is_some()).ok()?;
         has_instance.then_some(datacenter)

@@ -61,6 +61,7 @@ impl Read for ServiceNodes {
                 selection.matches_with_health(node, instance) && selection.matches_row(&row)
             })
         };
+        // Whether to hide depends on all matching instances, so iterate over them twice.
         let hides = !self.marks_unreachable && should_hide_unreachable(state, rows());
         let visible = rows().filter(move |(node, _)| !(hides && node.unreachable));
         let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
@@ -68,6 +69,7 @@ impl Read for ServiceNodes {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
             if self.marks_unreachable {
                 row.unreachable = node.unreachable;
+                // Only the check that explains the status gets a timestamp.
                 if let Some(fault) = node.worst_check_of(instance) {
                     let checks = row.checks.iter_mut().flatten();
                     let same = checks.filter(|check| check.id == fault.check.id.as_str());
@@ -106,6 +108,7 @@ impl Read for NodeChecks {
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let name = self.name.clone();
+        // An invalid name matches no node, but the read still needs a scope for its index.
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
     }
 
@@ -194,6 +197,7 @@ impl Read for ChecksInState {
     }
 
     fn estimated_rows(&self, _: &State) -> usize {
+        // An unknown status matches nothing; any other scans all checks.
         if self.status.is_err() { 0 } else { usize::MAX }
     }
 

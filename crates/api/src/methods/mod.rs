@@ -109,6 +109,7 @@ impl Service for RpcService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         match METHODS.iter().find(|(name, _)| *name == call.method) {
             Some((_, serve)) => serve(self, call),
+            // Not in the table: either a replication call from a Consul secondary, or unsupported.
             None => Box::pin(async move {
                 let response = secondary::handle(self, call).await;
                 response.unwrap_or_else(|| unsupported::reject(call.method, METHODS))

@@ -55,6 +55,7 @@ impl Row for ServiceNode<'_> {
 impl Row for HealthCheck<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         can_read_node(permissions, &self.node)
+            // A node check has no service, so permission on the node is enough.
             && (self.service_id.is_empty() || can_read_service(permissions, &self.service_name))
     }
 }
@@ -153,6 +154,7 @@ fn translate_service<'a>(
     let Some(wan) = find_wan_address(|tag| find(tagged, tag)) else {
         return;
     };
+    // The WAN entry may override only the address or only the port.
     if !wan.address.is_empty() {
         address.clone_from(&wan.address);
     }

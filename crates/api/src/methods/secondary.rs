@@ -36,6 +36,7 @@ pub(super) async fn handle(methods: &RpcService, call: Call<'_>) -> Option<CallR
         let allowed = methods
             .api
             .authorize(&context, &[Resource::OPERATOR.write("")]);
+        // Acknowledge and discard the report, so that the secondary stops retrying.
         return Some(allowed.map(|_| encode(&true)).map_err(Into::into));
     }
     let (_, key) = LISTS.iter().find(|(method, _)| *method == call.method)?;
@@ -59,6 +60,7 @@ async fn empty_list(
     key: Option<&str>,
 ) -> Result<Vec<u8>, MethodError> {
     methods.api.authorize(context, &[])?;
+    // With no scopes, nothing but the timeout or a lost leader ends the wait.
     let (_, meta) = methods.api.server()?.blocking_query(context, &[]).await?;
     let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
     let Some(key) = key else {

@@ -40,12 +40,14 @@ impl ServiceSelector {
             tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
             tag => std::slice::from_ref(tag),
         };
+        // As in Consul, tags count only if `TagFilter` is set.
         let tags = tags
             .iter()
             .filter(|tag| request.tag_filter && !tag.is_empty());
         selection.tags = tags.map(ToString::to_string).collect();
         let in_mesh = request.connect || request.ingress;
         Ok(Self {
+            // An invalid name is not an error: no such service can exist, so the result is empty.
             name: request.service_name.parse().ok().filter(|_| !in_mesh),
             in_mesh,
             selection,
@@ -84,6 +86,7 @@ pub(super) struct NodeSelector {
 impl NodeSelector {
     pub(super) fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
         let selection = Selection::new(&request.options, RowKind::Service)?;
+        // Only rejects an empty string; the value may be a node ID instead of a name.
         node_name(request)?;
         Ok(Self {
             name_or_id: request.node.to_string(),
@@ -97,6 +100,7 @@ impl NodeSelector {
 
     pub(super) fn scopes(&self, state: &State) -> Vec<WatchKey> {
         let found = self.find(state).map(|entry| entry.node.name.clone());
+        // Watch a missing node by name, so that its registration wakes the query.
         let name = found.or_else(|| self.name_or_id.parse().ok());
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeServices)]
     }

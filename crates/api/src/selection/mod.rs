@@ -105,6 +105,7 @@ impl Selection {
         rows: impl Iterator<Item = T> + 'a,
         node: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
+        // As in Consul, an origin without a coordinate leaves the order unchanged.
         let Some(round_trip) = self.near.as_ref().and_then(|it| state.rtt_estimator(it)) else {
             return Box::new(rows);
         };
@@ -221,6 +222,7 @@ pub(crate) fn should_hide_unreachable<'a>(
         let mut checks = node.node_checks().chain(&instance.checks);
         !node.unreachable && checks.all(|entry| entry.check.status == Status::Passing)
     };
+    // Check the count first, to skip the scan in the usual case.
     state.catalog.unreachable_count() > 0 && rows.any(is_healthy)
 }
 

@@ -58,6 +58,7 @@ impl Failovers {
             }
             Origin::Servers(replica) => replica.by_name.load().get(name).cloned(),
         };
+        // An empty policy means that failover is turned off.
         failover.filter(|it| !it.is_empty())
     }
 
@@ -90,6 +91,7 @@ impl Replica {
         self.requested.notified().await;
         let mut index = Index::ZERO;
         loop {
+            // Taking the index resets it, so that the read after a failure does not block.
             let delay = match self.read(&api, std::mem::take(&mut index)).await {
                 Ok(Some(newer)) => {
                     index = newer;
@@ -102,6 +104,8 @@ impl Replica {
                     continue;
                 }
             };
+            // Signal even if the list is unavailable, or `load` would wait forever. Later calls to
+            // `set` fail harmlessly.
             drop(self.loaded.set(()));
             tokio::time::sleep(delay).await;
         }
@@ -127,6 +131,7 @@ impl Replica {
             response => response?,
         };
         let by_name = response.encode_now(|rows| {
+            // Skip a policy that cannot be parsed rather than losing the whole list.
             rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?)))
                 .collect()
         })?;

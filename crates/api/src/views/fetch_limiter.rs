@@ -35,6 +35,7 @@ impl FetchLimiter {
         }
         if first {
             let since = now.saturating_duration_since(self.last_refill);
+            // The bucket holds one second's worth of tokens, which bounds a burst.
             let since = since.min(Duration::from_secs(1)).as_secs_f64();
             self.tokens = (self.tokens + since * self.per_second).min(self.per_second);
             self.last_refill = now;

@@ -24,14 +24,17 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
             // too.
             shared.wakeup.send_replace(());
         }
+        // The long wait is safe only after a response has confirmed a leader.
         let response = if has_leader && is_idle(shared) {
             tokio::select! {
                 response = send(timing.idle_wait) => response,
+                // Another view has appeared: cancel the long wait and switch to short ones.
                 () = report_contact_while_idle(shared) => continue,
             }
         } else {
             send(timing.heartbeat_interval).await
         };
+        // The caller's regular read then fetches the change or handles the failure.
         let Some(update) = response.filter(|update| update.index == index) else {
             return;
         };

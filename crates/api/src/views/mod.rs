@@ -267,6 +267,7 @@ impl Views {
     async fn send_request(&self, key: ViewKey, kind: RequestKind) -> Result<Presence, ViewError> {
         let (reply, response) = oneshot::channel();
         let request = ViewRequest { key, kind, reply };
+        // Fail instead of waiting for queue space, so that a flood of names cannot pile up callers.
         self.requests
             .try_send(request)
             .map_err(|error| match error {

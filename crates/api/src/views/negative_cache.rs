@@ -23,6 +23,7 @@ impl AbsentNames {
 
     /// Adds or removes a name. Only the view task calls this, so no update can be lost.
     pub(super) fn set(&self, key: &ViewKey, is_absent: bool) {
+        // Copy the set only if it changes, because this runs on every update.
         let all = self.0.load();
         match (all.contains(key), is_absent) {
             (false, true) => self.0.store(Arc::new(all.update(key.clone()))),
@@ -63,11 +64,13 @@ impl NegativeCache {
     pub(super) fn put(&mut self, key: ViewKey, now: Instant) {
         self.sweep(now);
         let expiry = now + self.ttl;
+        // A second queue entry with the same expiry could not be told from the first.
         if self.expiries.get(&key) == Some(&expiry) {
             return;
         }
         self.expiries.insert(key.clone(), expiry);
         self.order.push_back((expiry, key));
+        // Limit the queue rather than the map, because obsolete entries take memory too.
         while self.order.len() > self.max_entries {
             self.pop();
         }
@@ -92,6 +95,8 @@ impl NegativeCache {
 
     fn pop(&mut self) {
         if let Some((expiry, key)) = self.order.pop_front()
+            // If the name was added again later, this queue entry is obsolete and must not remove
+            // it.
             && self.expiries.get(&key) == Some(&expiry)
         {
             self.expiries.remove(&key);

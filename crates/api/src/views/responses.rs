@@ -89,6 +89,7 @@ impl ResponseCache {
 
     pub(super) fn record_contact(&self, last_contact: Duration) {
         let contact_at = &mut self.lock().contact_at;
+        // A late response from a lagging server must not move the time backwards.
         *contact_at = clock::now().checked_sub(last_contact).max(*contact_at);
     }
 

@@ -180,6 +180,7 @@ impl ViewTask {
             metrics: view_metrics,
             tasks: tasks.clone(),
         };
+        // The view of `consul` exists from the start, because it carries the heartbeat.
         if let Ok(servers) = SERVERS_SERVICE.parse() {
             task.start_view(ViewKey::Service(servers), Index::ZERO, None);
         }
@@ -221,10 +222,12 @@ impl ViewTask {
         let (now, fresh) = (clock::now(), request.kind == RequestKind::Fresh);
         if request.kind == RequestKind::Watched {
             self.watched.insert(request.key.clone());
+            // A negative entry would answer the request below without ever starting a view.
             self.missing.remove(&request.key);
         }
         let view = self.views.get_mut(&request.key);
         let known = view.and_then(|view| Some((view.presence?, view)));
+        // A name that already has a view does not count against the fetch rate.
         let is_first = known.is_none();
         if !fresh {
             if let Some((presence, view)) = known {
@@ -240,12 +243,14 @@ impl ViewTask {
         match self.fetches.get_mut(&key) {
             // The fetch in flight started before this request, so it is not fresh enough.
             Some(waiters) if fresh => waiters.next.push(request.reply),
+            // Share the fetch in flight, so that a burst of queries causes one read.
             Some(waiters) => waiters.current.push(request.reply),
             None if has_capacity && self.limiter.try_acquire(now, is_first) => {
                 self.start_fetch(key, vec![request.reply]);
             }
             None => {
                 self.metrics.rejected.inc();
+                // Without a view or a fetch, nothing would ever remove the name from `watched`.
                 self.unwatch_without_view(&key.0);
                 send_reply(request.reply, Err(ViewError::Busy));
             }
@@ -282,6 +287,7 @@ impl ViewTask {
         let entry = self.fetches.entry((view_key.clone(), fresh)).or_default();
         entry.current = waiters;
         let (source, reports) = (Arc::clone(&self.shared.source), self.shared.reports.clone());
+        // Read in a separate task, so that a slow server does not stall the other views.
         self.tasks.spawn(async move {
             let outcome = source.read(&view_key, &options).await;
             let report = ReadReport::Fetched {
@@ -355,6 +361,7 @@ impl ViewTask {
             let presence = self.apply_update(&key.0, update);
             let presence =
                 presence.map_err(|error| ViewError::InvalidResponse(error.to_string()))?;
+            // Record the contact only after applying, or old data would briefly count as current.
             self.record_contact(last_contact);
             Ok(presence)
         });
@@ -400,13 +407,17 @@ impl ViewTask {
             // An older index usually comes from a lagging server. Accept it only when servers that
             // have a leader keep reporting it.
             if !(update.has_leader && view.regressions >= MAX_REGRESSIONS) {
+                // A server without a leader may repeat old data forever, so its responses do not
+                // count.
                 view.regressions += u8::from(update.has_leader);
                 return Ok(presence);
             }
+            // The servers' state was reset, so the recorded indexes are no longer comparable.
             self.catalog.reset_indexes();
         }
         let Some(content) = update.content else {
             self.missing.put(view_key.clone(), now);
+            // A watched name gets a view anyway, so that its appearance is noticed.
             if self.watched.contains(view_key) && !self.views.contains_key(view_key) {
                 self.enforce_count_limit(view_key, now)?;
                 self.start_view(view_key.clone(), index, None);
@@ -438,6 +449,7 @@ impl ViewTask {
                     },
                 );
             }
+            // The source never pairs a key with another kind of content.
             (_, ViewContent::Service(_) | ViewContent::Owner(_) | ViewContent::Response(_)) => {}
         }
         match self.views.get_mut(view_key) {
@@ -448,6 +460,7 @@ impl ViewTask {
             None => self.start_view(view_key.clone(), index, Some(Presence::Present)),
         }
         self.absent.set(view_key, false);
+        // The size is known only once the data is stored.
         self.enforce_memory_limit(view_key, now)?;
         Ok(Presence::Present)
     }
@@ -456,6 +469,7 @@ impl ViewTask {
     fn mark_missing(&mut self, view_key: &ViewKey, index: Index) -> Result<(), UpdateError> {
         let is_watched = self.watched.contains(view_key);
         match self.views.get_mut(view_key) {
+            // Retain the view and its watcher, and drop only the data.
             Some(view) if is_watched || is_pinned(view_key) => {
                 self.absent.set(view_key, is_watched);
                 view.index = index;
@@ -469,6 +483,7 @@ impl ViewTask {
 
     /// Creates a view and spawns its watcher.
     fn start_view(&mut self, view_key: ViewKey, index: Index, presence: Option<Presence>) {
+        // A new generation lets late reports of an earlier view of this name be ignored.
         self.last_generation += 1;
         let stop = CancellationToken::new();
         let watcher = ViewWatcher {
@@ -535,6 +550,7 @@ impl ViewTask {
             return Ok(());
         }
         let oldest = self.oldest_first(now);
+        // Only evicting an address view frees capacity under the address limit.
         let oldest = oldest.filter(|it| !is_address || matches!(it, ViewKey::Address(_)));
         let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
         oldest
@@ -580,6 +596,7 @@ impl ViewTask {
         let now = clock::now();
         self.missing.sweep(now);
         self.refresh_last_used(now);
+        // A reachable server would have answered a heartbeat within this time.
         let recent = self.config.timing.heartbeat_interval + self.config.timing.timeout;
         if self.last_response_at.is_none_or(|at| now - at > recent) {
             return;

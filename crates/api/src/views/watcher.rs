@@ -67,9 +67,11 @@ impl ViewWatcher {
         let mut failures = 0_u32;
         let is_polled = self.key.is_polled();
         loop {
+            // The initial fetch has just read it. After a failure, the backoff replaces this delay.
             if is_polled && failures == 0 {
                 tokio::time::sleep(jittered(self.shared.timing.poll_interval)).await;
             }
+            // Only wake-ups that arrive from here on concern this read.
             wakeup.mark_unchanged();
             match self.read(is_polled, &mut wakeup).await {
                 Outcome::Reported => {
@@ -86,6 +88,8 @@ impl ViewWatcher {
                         timing.min_interval
                     })
                     .await;
+                    // Once the data is current, cheap heartbeats replace full reads until it
+                    // changes.
                     if self.is_heartbeat && !is_lagging {
                         heartbeat::run_until_change(&self.shared, self.index).await;
                     }
@@ -133,6 +137,7 @@ impl ViewWatcher {
         };
         let response = tokio::select! {
             response = self.shared.source.read(&self.key, &options) => response,
+            // After a wake-up, this query may be waiting on the wrong server; send it again.
             () = interrupted, if !self.is_heartbeat => return Outcome::Interrupted,
         };
         let update = match response {
@@ -145,6 +150,7 @@ impl ViewWatcher {
         // After a regression the view task may have accepted older data, so it must see this
         // update.
         let has_changed = is_polled || update.index != self.index || self.regressions > 0;
+        // This mirrors the rule in `ViewTask::apply_update`, so that both agree on the index.
         if update.index < self.index && !(update.has_leader && self.regressions >= MAX_REGRESSIONS)
         {
             self.regressions += u8::from(update.has_leader);
@@ -170,6 +176,7 @@ impl ViewWatcher {
         tokio::select! {
             () = delay => {}
             Ok(()) = wakeup.changed() => {
+                // The heartbeat view retries immediately, because it wakes all the others.
                 if !self.is_heartbeat {
                     tokio::time::sleep(jittered(timing.wakeup_jitter)).await;
                 }

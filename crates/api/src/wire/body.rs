@@ -180,6 +180,7 @@ fn port(fields: &mut Fields<'_>) -> u16 {
     let named: Vec<(bool, u16)> = fields.get_with("Ports", |ports| {
         ports.one_or_many(|named| {
             named.object(|fields| {
+                // Read the name only to mark the field as known; herald has no named ports.
                 fields.get::<String>("Name");
                 (fields.get("Default"), fields.get("Port"))
             })
@@ -228,6 +229,7 @@ fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
 fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
     let modify_index = modify_index(fields);
     fields.skip(&IGNORED_FIELDS);
+    // The catalog derives these from the check's service.
     fields.skip(&["ServiceName", "ServiceTags"]);
     fields.skip(&["ExposedPort", "Interval", "Timeout", "Type"]);
     HealthCheck {

@@ -39,6 +39,7 @@ impl ResponseRows {
     }
 
     fn read(self, reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+        // `NodeServices` holds a single map instead of a list.
         let count = if self == Self::NodeServices {
             1
         } else {
@@ -98,6 +99,7 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
         return Ok(());
     };
     for _ in 0..services.map()? {
+        // Skip the key: the row repeats the service ID.
         services.bytes()?;
         put_service(&node, NodeService::read(&mut services)?, into)?;
     }
@@ -106,6 +108,7 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
 
 fn put_node(row: Node<'_>, into: &mut Fragment) -> Result<Option<NodeName>, DecodeError> {
     let stamps = stamps(row.create_index, row.modify_index);
+    // Skip an invalid row rather than fail, so that it cannot hide all the others.
     let Ok(node) = row.into_model() else {
         return Ok(None);
     };
@@ -154,6 +157,7 @@ fn put_health(row: CheckServiceNode<'_>, into: &mut Fragment) -> Result<(), Deco
 }
 
 fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    // A dump row has no indexes for the node.
     let node = Node {
         id: row.id,
         node: row.node,

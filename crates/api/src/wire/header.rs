@@ -84,6 +84,8 @@ impl<'a> Header<'a> {
             cache: None,
             deadline: None,
             leader_only: false,
+            // Unmap IPv4-mapped addresses, so that a client has one identity on a dual-stack
+            // listener.
             source: Some(source.to_canonical()),
         }
     }
@@ -92,6 +94,7 @@ impl<'a> Header<'a> {
 /// Sets the fields of `header` in an encoded request, leaving the other fields unchanged.
 pub(crate) fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
     let (header, mut fields) = (encode(header), BTreeMap::new());
+    // The header is read last, so its fields win. The map also sorts the keys, as Go does.
     for mut reader in [request, &header].map(Reader::new) {
         for _ in 0..reader.map()? {
             fields.insert(reader.bytes()?, reader.raw()?);

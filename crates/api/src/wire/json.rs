@@ -77,6 +77,7 @@ pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<Pr
 
 /// Serializes a mesh proxy only if at least one of its fields is set.
 pub(crate) fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+    // `proxy(&())` is the form of a proxy with no field set.
     proxy(fields).filter(|shown| Some(shown) != proxy(&()).as_ref())
 }
 
@@ -111,6 +112,7 @@ fn without_zeros(value: Value) -> Value {
                 };
                 (name, value)
             });
+            // Filter after recursing, so that an object with only zero fields is dropped too.
             fields.filter(|(_, value)| is_set(value)).collect()
         }
         value => value,
@@ -159,6 +161,7 @@ pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
         }
         Some(0xc2 | 0xc3) => reader.boolean()?.into(),
         Some(0xca | 0xcb) => reader.float()?.into(),
+        // Only uint64 can exceed `i64`; all other integers take the last arm.
         Some(0xcf) => reader.unsigned::<u64>()?.into(),
         Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => text(reader)?.into(),
         Some(0x90..=0x9f | 0xdc | 0xdd) => {

@@ -86,6 +86,7 @@ impl NodeService<'_> {
         // With `EnableTagOverride` the tags are always returned as a list, so this need not be
         // recorded.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
+        // The model cannot tell empty from nil, but agents do; record which one was sent.
         let passthrough = ServicePassthrough {
             connect: self.connect,
             kind: self.kind,
@@ -135,6 +136,7 @@ impl HealthCheck<'_> {
             output: self.output.into(),
             service_id: parse_non_empty(&self.service_id)?,
             check_type: CheckType::from_name(&self.check_type).unwrap_or_default(),
+            // Most checks have no definition, so avoid the allocation.
             definition: (definition != CheckDefinition::default()).then(|| Box::new(definition)),
             passthrough: passthrough.to_stored(),
         })

@@ -133,6 +133,7 @@ pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, Deco
     let mut fields = T::default();
     for _ in 0..reader.map()? {
         let key = reader.bytes()?;
+        // Newer Consul releases add fields, so unknown keys are not an error.
         if !fields.decode_field(key, reader)? {
             reader.skip()?;
         }
@@ -188,6 +189,7 @@ const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
 /// If `key` has 32 bytes or more, or `BYTES` is not its length plus one.
 pub const fn key<const BYTES: usize>(key: &str) -> [u8; BYTES] {
     assert!(key.len() < 32, "key is too long for a fixstr");
+    // A fixstr starts with `0xa0 | length`; the other bytes are overwritten next.
     let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; BYTES];
     encoded.split_at_mut(1).1.copy_from_slice(key.as_bytes());
     encoded

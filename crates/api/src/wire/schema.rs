@@ -35,6 +35,7 @@ pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut
             "proxy" | "filled_proxy" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),
         };
+        // Every other rule may omit the key.
         if matches!(rule, "" | "list" | "proxy") {
             required.push(key);
         }

@@ -62,6 +62,7 @@ impl<E: Into<DecodeErrorKind>> From<E> for DecodeError {
 /// is then unchanged.
 pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, DecodeErrorKind> {
     match &mut reader.entry_budget {
+        // Without a budget this is a request, in which each list is limited separately.
         None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries { count }),
         None => {}
         Some(left) => {
@@ -122,6 +123,7 @@ pub fn response_field<'a>(response: &'a [u8], field: &str) -> Result<Reader<'a>,
         }
         reader.skip()?;
     }
+    // `0xc0` is msgpack's nil.
     Ok(Reader::new(&[0xc0]))
 }
 
@@ -408,6 +410,7 @@ pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError
     // An empty map or list is neither a struct nor nil, so it is not zero.
     Ok(match reader.remaining().first() {
         None => true,
+        // The encodings of 0, the empty string, nil and false.
         Some(0x00 | 0xa0 | 0xc0 | 0xc2) => {
             reader.skip()?;
             true
@@ -416,6 +419,7 @@ pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError
             let mut is_zero = true;
             for _ in 0..reader.map()? {
                 reader.skip()?;
+                // Do not stop early: the reader must consume the whole map.
                 is_zero &= is_zero_value(reader)?;
             }
             is_zero

@@ -13,6 +13,7 @@ impl<'a> RegisterRequest<'a> {
         let node = &registration.node;
         let service = registration.service.as_ref();
         let check = |check: &'a Check| {
+            // Only the service in this request can supply the check's service name and tags.
             let owner = service.filter(|it| check.service_id.as_ref() == Some(&it.id));
             HealthCheck::from_model(check, node.name.as_str(), owner)
         };

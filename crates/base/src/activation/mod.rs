@@ -51,6 +51,7 @@ impl InheritedSockets {
         let mut found = ListenFd::from_env();
         let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
         let names = names.split(':').map(str::to_owned);
+        // `LISTEN_FDNAMES` is optional, so pad it with empty names to keep every socket.
         let sockets = (0..found.len()).zip(names.chain(std::iter::repeat_with(String::new)));
         let sockets = sockets.map(|(index, name)| InheritedSocket {
             name,
@@ -75,6 +76,7 @@ impl InheritedSockets {
         let layout = crc32c::crc32c(format!("{datagrams:?} {listeners:?} {workers}").as_bytes());
         let has_fixed_ports = listeners.iter().all(|address| address.port() != 0);
         self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout:08x}"));
+        // Release these first: systemd's copies would keep the ports bound.
         self.release_outdated();
 
         self.lock().retain(|inherited| {
@@ -125,6 +127,7 @@ impl InheritedSockets {
             inherited.name.starts_with(STORE_NAME_PREFIX)
                 && Some(&inherited.name) != self.store_name.as_ref()
         };
+        // Many sockets share one name, and each release waits for systemd, so deduplicate.
         let names: BTreeSet<String> = self
             .lock()
             .extract_if(.., is_outdated)
@@ -150,6 +153,7 @@ impl InheritedSockets {
 
 /// Takes the descriptor at `index`. Closes it unless it is a bound UDP or TCP socket.
 fn take_socket(found: &mut ListenFd, index: usize) -> Socket {
+    // A failed attempt leaves the descriptor in place, so each type can be tried in turn.
     if let Ok(Some(socket)) = found.take_udp_socket(index)
         && let Ok(address) = socket.local_addr()
     {

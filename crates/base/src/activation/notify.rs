@@ -35,6 +35,7 @@ pub(super) fn release(name: &str) {
 fn barrier() -> io::Result<()> {
     let (reader, writer) = io::pipe()?;
     notify_with_fds(&[Custom("BARRIER=1")], &[writer.as_fd()])?;
+    // Close this end, or the pipe would stay open after the manager closes its copy.
     drop(writer);
     poll(
         &mut [PollFd::new(reader.as_fd(), PollFlags::POLLIN)],

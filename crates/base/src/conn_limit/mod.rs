@@ -85,6 +85,7 @@ impl ConnectionLimiter {
     /// [`LimitReached`].
     pub fn try_acquire(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionPermit, LimitReached> {
         let ip = ip.to_canonical();
+        // Check and increment under one lock, so that concurrent accepts cannot exceed a limit.
         let mut counts = self.lock();
         if counts.total >= self.max_total {
             return Err(LimitReached::All);
@@ -114,6 +115,7 @@ impl Drop for ConnectionPermit {
         counts.total = counts.total.saturating_sub(1);
         if let Some(client_count) = counts.by_ip.get_mut(&self.ip) {
             *client_count -= 1;
+            // Remove idle addresses, so that the map is bounded by the open connections.
             if *client_count == 0 {
                 counts.by_ip.remove(&self.ip);
             }

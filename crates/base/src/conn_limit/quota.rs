@@ -59,6 +59,8 @@ impl QuotaPool {
     pub fn for_address(&self, address: IpAddr) -> Quota {
         let address = address.to_canonical();
         let mut sources = self.0.sources.lock();
+        // The map holds weak references: a quota lives only while a connection or reservation uses
+        // it.
         let known = sources.by_address.get(&address).and_then(Weak::upgrade);
         let per_source = known.unwrap_or_else(|| {
             let per_source = Arc::new(Semaphore::new(self.0.max_per_source));
@@ -76,6 +78,7 @@ impl Sources {
     fn insert(&mut self, address: IpAddr, quota: Weak<Semaphore>) {
         if self.by_address.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
             self.by_address.retain(|_, quota| quota.strong_count() > 0);
+            // Doubling the threshold keeps the amortised cost of an insert constant.
             self.sweep_at = 2 * self.by_address.len();
         }
         self.by_address.insert(address, quota);
@@ -100,6 +103,7 @@ impl Quota {
             Some(semaphore) => Some(take(semaphore)?),
             None => None,
         };
+        // If this fails, dropping `per_source` returns the address's units.
         let total = take(&self.total)?;
         Some(Reservation { total, per_source })
     }

@@ -65,6 +65,7 @@ pub fn read<T>(
     if problems.is_empty() {
         return Ok((value, report.skipped.take()));
     }
+    // Readers visit keys in their own order, but an operator reads a file from the top.
     if dialect == Dialect::File {
         problems.sort_by_key(Problem::sort_key);
     }
@@ -162,6 +163,8 @@ impl Field<'_> {
         let (items, path) = (self.items()?, self.path());
         let is_file = self.dialect() == Dialect::File;
         let items = items.into_iter().enumerate();
+        // In a file, `null` items are skipped. They are numbered first, so errors keep the right
+        // position.
         let items = items.filter(|(_, node)| !(is_file && node.value == Value::Null));
         let fields =
             items.map(|(index, node)| self.report.field(&path, PathSegment::Item(index), node));
@@ -206,6 +209,7 @@ impl Field<'_> {
                 ))
             }
             Value::List(items) => Some(mem::take(items)),
+            // Go clients encode a nil slice as `null`.
             Value::Null if is_body => Some(Vec::new()),
             _ => self.reject_type("a list", "a list"),
         }
@@ -244,6 +248,7 @@ impl Field<'_> {
     fn path(&self) -> String {
         match (&self.segment, self.dialect()) {
             (PathSegment::Key(key), _) => join_path(self.parent, &escape_truncated(key)),
+            // Operators count items from 1, while API paths count from 0.
             (PathSegment::Item(index), Dialect::File) => {
                 format!("{}.item {}", self.parent, index + 1)
             }
@@ -331,6 +336,7 @@ impl Fields<'_> {
                 || alias.is_some_and(|(_, other)| key_matches(&it.key, other, report.dialect))
         };
         for entry in self.remaining.extract_if(.., is_named) {
+            // In a file, two spellings of one key are an error rather than a silent override.
             if let Some(first) = found.as_ref().filter(|_| is_file) {
                 let twice = format!("is given twice, first as {:?}", first.key);
                 let path = join_path(&self.path, &entry.key);
@@ -340,6 +346,7 @@ impl Fields<'_> {
             }
         }
         let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
+        // Errors quote a file's own spelling, but the canonical name for a body.
         let step = PathSegment::Key(if is_file { key.into() } else { name.into() });
         Some(report.field(&self.path, step, node))
     }
@@ -365,6 +372,7 @@ impl Fields<'_> {
             return self;
         }
         let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+        // Keep a section open once taken: its unknown keys are known only after the last reader.
         let open = self.sections.iter().position(|(open, _)| *open == name);
         let index = open.unwrap_or(self.sections.len());
         if open.is_none() {
@@ -390,6 +398,8 @@ impl Fields<'_> {
                 });
             }
         } else if let Some(entry) = self.remaining.first() {
+            // Lenient dialects accept unknown fields. Only the first is noted, for the caller to
+            // report.
             let hint = self.suggest(&entry.key);
             let hint = hint.map(|suggestion| format!(" (did you mean {suggestion}?)"));
             let skipped = path(entry) + &hint.unwrap_or_default();
@@ -404,6 +414,7 @@ impl Fields<'_> {
         if self.dialect() != Dialect::File {
             return closest_match(key, &self.known).map(str::to_owned);
         }
+        // Readers use HTTP API names, but a suggestion for a file must use the file's spelling.
         let known: Vec<_> = self.known.iter().map(|name| snake_case(name)).collect();
         let known: Vec<_> = known.iter().map(String::as_str).collect();
         closest_match(key, &known).map(str::to_owned)
@@ -412,6 +423,7 @@ impl Fields<'_> {
 
 /// Returns whether `key` is an accepted spelling of `name`.
 fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
+    // Only a longer key can contain extra underscores.
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
     }
@@ -426,6 +438,7 @@ pub fn snake_case(name: &str) -> String {
     let mut key = String::new();
     for (index, ch) in name.char_indices() {
         let (before, after) = (&name[..index], &name[index + 1..]);
+        // In `TLSSkip`, the second `S` starts a new word because a lowercase letter follows it.
         let ends_acronym =
             before.ends_with(char::is_uppercase) && after.starts_with(char::is_lowercase);
         if ch.is_uppercase() && (before.ends_with(char::is_lowercase) || ends_acronym) {

@@ -32,6 +32,7 @@ pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
     };
     let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));
     node.map_err(|error| match error.is_eof() {
+        // These two messages match Go's JSON decoder.
         true if text.trim_ascii().is_empty() => Problem::for_key("", "EOF"),
         true => Problem::for_key("", "unexpected EOF"),
         false => Problem::for_key(
@@ -53,6 +54,7 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
         ..Parser::default()
     };
     let lines = (1..).zip(text.split_inclusive('\n'));
+    // serde exposes no positions to a visitor, so track the line while the input is consumed.
     let lines = lines.inspect(|(number, _)| parser.line.set(*number));
     let bytes = ByteReader(lines.flat_map(|(_, line)| line.bytes()));
     let mut json = serde_json::Deserializer::from_reader(bytes);
@@ -63,6 +65,7 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
         // A value that a line feed cuts off is reported at the start of the next line.
         let line = error.line() - usize::from(error.column() == 0 && error.line() > 1);
         let text = error.to_string();
+        // Drop serde_json's position suffix, since the location already has the line.
         let (reason, _) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
         Problem::at(
             SourceLocation::new(source, Some(line)),
@@ -95,6 +98,7 @@ impl Parser {
     fn location(&self) -> SourceLocation {
         let location = |source| SourceLocation::new(source, Some(self.line.get()));
         let mut location = self.source.clone().map(location).unwrap_or_default();
+        // Bodies have no line numbers, so the value count records the document order.
         location.update(|origin| origin.position = self.value_count.get());
         location
     }
@@ -107,6 +111,7 @@ impl Parser {
     /// Builds a list or object node, located at its opening bracket.
     fn nested<E: Error>(&self, members: impl FnOnce() -> Result<Value, E>) -> Result<Node, E> {
         let (location, depth) = (self.location(), self.depth.get());
+        // Parsing recurses, so unbounded nesting would overflow the stack.
         if depth == MAX_DEPTH {
             return Err(E::custom(format!("nested deeper than {MAX_DEPTH} levels")));
         }
@@ -169,6 +174,7 @@ impl<'de> Visitor<'de> for &Parser {
         self.nested(|| {
             let mut entries = Vec::new();
             while let Some(key) = members.next_key()? {
+                // On an error, `?` skips the pop below, which leaves the path for the message.
                 self.keys.borrow_mut().push(key);
                 let (location, node) = (self.location(), members.next_value_seed(self)?);
                 let key = self.keys.borrow_mut().pop().unwrap_or_default();

@@ -247,6 +247,7 @@ impl<T: 'static> Key<T> {
     where
         T: std::fmt::Debug,
     {
+        // A field without a name is either derived or a nested struct.
         if self.names.is_empty() {
             return (self.describe_part)(value);
         }
@@ -405,6 +406,7 @@ pub fn is_no_op(key: &str, value: &Value) -> bool {
     let is_disable_flag = key.starts_with("disable_");
     match value {
         Value::Null => true,
+        // A feature is off with `enable_x = false` or with `disable_x = true`.
         Value::Boolean(value) => *value == is_disable_flag,
         Value::Text(text) => text.is_empty() || text == "0s" || is_listed(text),
         Value::List(items) => items.is_empty(),

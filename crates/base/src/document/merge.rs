@@ -62,6 +62,7 @@ impl Node {
                     entry.node.normalize();
                     let mut entry = Entry::new(entry.key, entry.location, entry.node);
                     let first = entries.iter().position(|first| first.key == entry.key);
+                    // Remember where the overridden value was, for the duplicate-key warning.
                     entry.replaces = first.map(|at| entries.remove(at).location);
                     entries.push(entry);
                 }
@@ -122,6 +123,7 @@ impl Node {
         };
         let mut member = members.remove(position);
         older.clone_into(&mut member.key);
+        // If one file uses both spellings, the nested one wins.
         entries.retain(|entry| !is(entry, older));
         entries.push(member);
     }
@@ -183,6 +185,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
     let below = FREE_FORM_OBJECTS
         .iter()
         .any(|key| key.eq_ignore_ascii_case(&other.key));
+    // Wrap both sides in lists, so that two `service` objects are concatenated instead of merged.
     if !free_keys && is_repeatable(&other.key) {
         entry.node.wrap_in_list();
         other.node.wrap_in_list();

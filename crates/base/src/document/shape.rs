@@ -73,9 +73,12 @@ impl Shape {
     }
 
     fn infer_object(probe: Probe<'_>) -> Self {
+        // Only the side effect matters: the reader requests each of its fields from the marked
+        // object.
         probe(json!({MARK: 0}));
         let names = REQUESTED.take();
         let field = |name: &str| Self::infer_value(&|value| probe(json!({name: value})));
+        // A reader that requests no field by name accepts arbitrary keys.
         if names.is_empty() {
             return Self::Map(field("key").into());
         }

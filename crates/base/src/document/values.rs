@@ -22,8 +22,8 @@ use super::tree::Value;
 const MAX_DOMAIN_BYTES: usize = 128;
 
 impl Field<'_> {
-    /// Reads a string and converts it with `parse`. In a file, a type error says that `wanted` was
-    /// expected.
+    /// Reads a string and converts it with `parse`. In a file, a type error names `expected` as the
+    /// expected type.
     pub fn parse<T, E: Display>(
         &mut self,
         wanted: &str,
@@ -68,6 +68,7 @@ impl Field<'_> {
         let is_file = self.dialect() == Dialect::File;
         match self.scalar() {
             Value::Text(text) => Some(mem::take(text)),
+            // As in Go's JSON decoder, `null` reads as the zero value.
             Value::Null if !is_file => Some(String::new()),
             _ => self.reject_type(wanted, "a string"),
         }
@@ -100,6 +101,7 @@ pub fn domain(field: &mut Field<'_>) -> Option<String> {
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    // A label has at most 63 bytes (RFC 1035 §2.3.4).
     let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_valid);
     match bare.len() {
         ..=MAX_DOMAIN_BYTES if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
@@ -132,6 +134,7 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
         Ok(server) if server.ip().is_unspecified() || server.port() == 0 => {
             Err("nothing can be sent to a wildcard address or to port 0")
         }
+        // `%` introduces an IPv6 zone, which names an interface of one machine.
         Ok(_) if text.contains('%') => Err("give an address that needs no interface"),
         Ok(server) => Ok(server),
     }

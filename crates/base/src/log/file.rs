@@ -91,6 +91,7 @@ impl LogFile {
         } else {
             Ok(())
         };
+        // Write even if rotation failed: the old file is still open.
         let written = self.append(line);
         match rotated.and(written) {
             Err(error) if self.should_report_error() => Err(error),
@@ -151,6 +152,7 @@ fn split_path(path: &Path) -> (PathBuf, String, String) {
         |part: Option<&std::ffi::OsStr>| part.map(|part| part.to_string_lossy().into_owned());
     let directory = path
         .parent()
+        // The parent of a bare file name is the empty path, which cannot be listed.
         .filter(|parent| !parent.as_os_str().is_empty());
     (
         directory.unwrap_or(Path::new(".")).to_owned(),
@@ -183,6 +185,7 @@ fn prune_old_files(config: &FileConfig, current: &Path) {
         return;
     };
     let (directory, start, end) = split_path(&config.path);
+    // Only names of the form that `create_file` produces match, so other files are never deleted.
     let created_at = |path: &Path| -> Option<u128> {
         let name = path.file_name()?.to_str()?;
         name.strip_prefix(&start)?.strip_suffix(&end)?.parse().ok()

@@ -58,9 +58,11 @@ impl Event<'_> {
     fn to_plain(&self) -> String {
         let mut text = self.message.to_owned();
         for (position, (name, value)) in self.fields.iter().enumerate() {
+            // Plain lines have the form `message: key=value key=value`.
             let separator = if position == 0 { ":" } else { "" };
             write!(text, "{separator} {name}={value}").expect("writing to a string does not fail");
         }
+        // Most lines need no escaping, so avoid the second copy.
         if !text.contains(is_terminal_control) {
             return text;
         }
@@ -76,6 +78,7 @@ impl Event<'_> {
     fn to_json(&self) -> Value {
         let level = self.level.as_str().to_ascii_lowercase();
         let mut line = Map::new();
+        // The `@` keys are those of Consul's JSON log.
         line.insert("@level".to_owned(), level.into());
         line.insert("@message".to_owned(), self.message.into());
         line.insert("@module".to_owned(), self.module.into());

@@ -102,6 +102,7 @@ impl Monitor {
         // Format the event at most once per format.
         let (mut plain, mut json) = (None, None);
         for queue in lock(&self.shared.listeners).iter() {
+            // In `tracing`, a more severe level compares as less.
             if event.level <= queue.level {
                 let line = match queue.format {
                     Format::Plain => &mut plain,
@@ -119,6 +120,7 @@ impl Monitor {
         let ranks = listeners.iter().map(|queue| rank(queue.level));
         let max_rank = ranks.max().unwrap_or_default();
         let before = self.shared.max_rank.swap(max_rank, Ordering::Relaxed);
+        // Unlock first: rebuilding the cache calls back into the subscriber.
         drop(listeners);
         if before != max_rank {
             // tracing caches for each call site whether it is enabled.
@@ -154,6 +156,7 @@ impl Listener {
         }
         let mut lines = std::mem::take(&mut queued.lines);
         let dropped = std::mem::take(&mut queued.dropped);
+        // Unlock before formatting, so that logging threads do not wait for it.
         drop(queued);
         if dropped > 0 {
             lines.push_str(&gap_notice(dropped, self.queue.format));

@@ -90,6 +90,7 @@ impl Metrics {
     where
         T: Clone + Send + 'static,
     {
+        // Hold the lock during `register`, so that concurrent callers cannot register a set twice.
         let sets = self.shared.sets.lock();
         let mut sets = sets;
         let set = sets

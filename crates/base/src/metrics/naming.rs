@@ -94,6 +94,7 @@ impl Naming {
             .rules
             .iter()
             .filter(|rule| name.starts_with(&rule.prefix));
+        // The longest prefix wins. On a tie, `!allow` ranks the hiding rule higher.
         let winner = matching.max_by_key(|rule| (rule.prefix.len(), !rule.allow));
         winner.map_or(self.filter_default, |rule| rule.allow)
     }

@@ -54,6 +54,7 @@ pub(super) fn parse(text: &str) -> Vec<Family> {
         } else if !line.starts_with('#')
             && let Some(family) = families.last_mut()
         {
+            // A sample belongs to the most recent `# TYPE` line.
             family.samples.extend(parse_sample(&family.name, line));
         }
     }
@@ -76,6 +77,7 @@ pub(super) fn to_prometheus(text: &str) -> String {
         } else if let Some((name, kind)) = parse_type_line(line) {
             let (suffix, kind) = (prometheus_suffix(kind), prometheus_type(kind));
             plain.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
+            // This also drops `# UNIT` and `# EOF`, which exist only in OpenMetrics.
         } else if !line.starts_with('#') {
             plain.push_str(line);
             plain.push('\n');
@@ -134,6 +136,7 @@ fn parse_labels(mut rest: &str) -> Option<(Labels, &str)> {
             return Some((labels, end));
         }
         let (name, quoted) = rest.split_once("=\"")?;
+        // A value may contain `,` and `}`, so the list cannot simply be split.
         let (value, after) = parse_label_value(quoted)?;
         labels.push((name.to_owned(), value));
         rest = after.strip_prefix(',').unwrap_or(after);

@@ -232,6 +232,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// As [`Reader::skip`].
     pub fn raw(&mut self) -> Result<&'a [u8], ReadError> {
+        // Skip on a copy to find the length, which also leaves `self` unchanged on an error.
         let mut after = self.clone();
         after.skip()?;
         self.take(self.rest.len() - after.rest.len())
@@ -247,9 +248,11 @@ impl<'a> Reader<'a> {
                 return self.take(bytes).map(drop);
             }
         };
+        // An empty container adds no nesting level, which matches `Scanner`.
         if values == 0 {
             return Ok(());
         }
+        // The depth limit bounds the recursion, so hostile input cannot overflow the stack.
         let depth = depth.checked_sub(1).ok_or(ReadError::Depth)?;
         for _ in 0..values {
             self.skip_nested(depth)?;
@@ -261,6 +264,7 @@ impl<'a> Reader<'a> {
         Ok(match self.byte()? {
             0xc0 => 0,
             marker @ 0x00..=0x7f => marker.into(),
+            // A negative fixint is the marker itself, in two's complement.
             marker @ 0xe0..=0xff => i128::from(marker) - 0x100,
             0xcc => u8::from_be_bytes(self.take_array()?).into(),
             0xcd => u16::from_be_bytes(self.take_array()?).into(),
@@ -321,6 +325,7 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
         return Ok(None);
     };
     let fixed = |bytes| Ok(Some((bytes, 0)));
+    // Values of fixed size return here. The others have a length field of `width` bytes.
     let (width, extra) = match marker {
         0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
         0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
@@ -349,6 +354,7 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
     let count = length
         .iter()
         .fold(0, |count: usize, byte| count << 8 | usize::from(*byte));
+    // For arrays and maps the length counts nested values; for the other types, payload bytes.
     Ok(Some(match marker {
         0xdc | 0xdd => (1 + width, count),
         0xde | 0xdf => (1 + width, count.saturating_mul(2)),

@@ -32,13 +32,17 @@ impl Scanner {
     /// input cannot fix that.
     pub fn advance(&mut self, input: &[u8]) -> Result<Option<usize>, ReadError> {
         loop {
+            // Close every container whose values have all been seen.
             while self.pending.pop_if(|values| *values == 0).is_some() {}
             let Some(values) = self.pending.last_mut() else {
+                // The last value's payload may not have arrived yet.
                 return Ok((self.position <= input.len()).then_some(self.position));
             };
+            // The previous value's payload is still incomplete.
             let Some(value) = input.get(self.position..) else {
                 return Ok(None);
             };
+            // The header is incomplete. No state has changed, so the next call retries it.
             let Some((bytes, inner)) = measure(value)? else {
                 return Ok(None);
             };

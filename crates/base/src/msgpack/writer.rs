@@ -63,6 +63,7 @@ impl<'b> Writer<'b> {
     /// Writes a string.
     pub fn string(&mut self, text: &str) {
         match (text.len(), self.dialect) {
+            // The old dialect has no str8 type, and uses a 16-bit length from 32 bytes on.
             (bytes @ 32..=255, Dialect::New) => {
                 self.write_marked(0xd9, &[u8::try_from(bytes).unwrap_or(u8::MAX)]);
                 self.out.extend_from_slice(text.as_bytes());
@@ -134,6 +135,7 @@ impl<'b> Writer<'b> {
             i16::try_from(number),
             i32::try_from(number),
         ) {
+            // From -32 to -1, the value is its own marker (negative fixint).
             (Ok(number @ -32..), ..) => self.out.extend_from_slice(&number.to_be_bytes()),
             (Ok(number), ..) => self.write_marked(0xd0, &number.to_be_bytes()),
             (_, Ok(number), _) => self.write_marked(0xd1, &number.to_be_bytes()),

@@ -86,6 +86,7 @@ impl<'a> Identity<'a> {
     ) -> Result<T, CredentialsError> {
         let path = self.certificate.to_owned();
         install(self.chain, self.private_key).map_err(|source| match source {
+            // A mismatch involves both files, so its error names both.
             rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch) => {
                 CredentialsError::Mismatch {
                     certificate: path,
@@ -126,6 +127,7 @@ fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(to_error)? {
         let path = entry.map_err(to_error)?.path();
+        // `is_file` follows symlinks, so linked certificates are included.
         if path.is_file() {
             files.push(path);
         }
@@ -149,6 +151,7 @@ fn read_certificates(
         .map_err(to_error)?
         .collect();
     let found = found.map_err(to_error)?;
+    // A file without PEM sections parses without an error, so check for that here.
     if found.is_empty() {
         let path = path.to_owned();
         return Err(CredentialsError::Empty { kind, path });

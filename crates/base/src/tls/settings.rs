@@ -22,6 +22,7 @@ pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) ->
 pub(super) fn verify_incoming() -> Key<bool> {
     Key::new("verify_incoming|verify_incoming_rpc", |source| {
         let rpc_only: Option<bool> = source.fields.get("verify_incoming_rpc");
+        // `None < Some(false) < Some(true)`, so `max` is true if either key is.
         let top = rpc_only.max(source.fields.get("verify_incoming"));
         from_sections(source.fields, "verify_incoming", top)
     })
@@ -33,6 +34,7 @@ fn from_sections<T: FromField + PartialEq>(
     top: Option<T>,
 ) -> Option<T> {
     let mut found = None;
+    // Take the key from every section, even after a match, or it would be reported as unknown.
     for section in SECTIONS {
         if let Some(mut field) = fields.section(section).take(name)
             && let Some(value) = field.get()

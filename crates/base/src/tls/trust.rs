@@ -44,6 +44,7 @@ impl Trust {
             Self::AnyName(roots) => nameless(Some(roots)),
             Self::AnyCertificate => nameless(None),
         };
+        // rustls calls every custom verifier dangerous, even its own WebPKI verifier.
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(TlsError::Versions)?

@@ -78,6 +78,7 @@ impl<V> SlotCache<V> {
         }
         let (slot, ttl) = find()?;
         let view = slot.load();
+        // The name may have been removed since `find` returned its slot.
         if view.is_some() {
             slot.mark_used();
             self.insert(Entry {
@@ -98,6 +99,7 @@ impl<V> SlotCache<V> {
     }
 
     fn insert(&mut self, entry: Entry<V>) {
+        // A slot whose name was removed counts as free, so it is reused before the table grows.
         let free = |way: &&mut Option<Entry<V>>| {
             way.as_ref().is_none_or(|entry| entry.slot.load().is_none())
         };
@@ -146,6 +148,7 @@ fn hash(seed: u64, key: &[u8]) -> u64 {
         u64::try_from(high).unwrap_or(0) ^ u64::try_from(low).unwrap_or(0)
     };
     let (words, rest) = key.as_chunks();
+    // Mixing in the length separates keys that differ only in zero bytes.
     let mut state = seed ^ u64::try_from(key.len()).unwrap_or(0);
     for word in words {
         state = mix(state, u64::from_le_bytes(*word));

@@ -70,6 +70,8 @@ impl Exchange<'_> {
         let (Reply::Send(length), [_, _, flags, code, ..]) = (reply, buffer) else {
             return reply;
         };
+        // An external target needs the recursors, which the client must both request (RD) and be
+        // allowed to use.
         let is_resolvable = target == PendingAlias::Internal
             || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
         match (length.try_into(), self.max_bytes.try_into()) {

@@ -1,11 +1,11 @@
 //! Answers queries in place from the catalog's views. This module routes each query, and sets the
 //! RCODE and flags.
 //!
-//! `question` decodes the query and `prepared_query_name` parses its name. `service`, `node`, `zone` and
-//! `reverse` decide which records there are, and `encode` writes them over the query. Nothing here
-//! locks or waits, and nothing allocates once the queried names are cached. `remote` answers from
-//! another datacenter's views. `dispatch` picks out the queries for the recursors, the alias
-//! resolver and the zone's primary.
+//! `wire::question` decodes the query and `query_name` parses its name. `instances` finds a
+//! service's instances, and `records` writes the answer over the query. Nothing here locks or
+//! waits, and nothing allocates once the queried names are cached. `remote` answers from another
+//! datacenter's views. `dispatch` picks out the queries for the recursors, the alias resolver and
+//! the zone's primary.
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
@@ -133,6 +133,7 @@ impl Responder {
         let max_bytes = received
             .max_answer_bytes(edns.map(|it| it.size), settings)
             .into();
+        // A rejected packet has no usable question to echo, so its reply ends after the header.
         let header_only = |buffer: &mut [u8], rcode| {
             let mut message = Message::new(buffer, settings, zone, HEADER_BYTES, max_bytes, edns);
             Reply::Send(message.finish(error_header(rcode), edns, &[]))
@@ -159,6 +160,8 @@ impl Responder {
                 self.summary.stale = self.state.query.stale;
                 self.summary.partial = self.state.query.is_partial;
                 self.summary.failed_over = self.state.query.failed_over.is_some();
+                // With recursors configured, RA is set by default, which would mislead a client
+                // that may not use them.
                 if settings.has_recursors() && !exchange.may_recurse() {
                     dispatch::deny_recursion(buffer, reply);
                 }
@@ -238,10 +241,12 @@ impl Exchange<'_> {
             {
                 Reply::Transfer
             }
+            // Only the primary serves transfers, and only of its own zone.
             _ if matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) => {
                 self.reject(buffer, Rcode::Refused)
             }
             ZoneMatch::External => self.forward(buffer),
+            // Static zones are answered on the slow path.
             ZoneMatch::Static => Reply::Slow,
             ZoneMatch::Catalog(zone) => self.answer_catalog(state, remotes, buffer, zone),
             ZoneMatch::Reverse(zone) => self.answer_reverse(state, buffer, zone),
@@ -258,6 +263,8 @@ impl Exchange<'_> {
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
         let query = buffer.iter_mut().zip(&state.saved_query);
         query.for_each(|(target, byte)| *target = *byte);
+        // Fetching again cannot help without an upstream, or if the name was already confirmed and
+        // then evicted.
         let is_final = self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
         if !is_final {
             return Reply::Slow;
@@ -294,6 +301,7 @@ impl Exchange<'_> {
             (_, QueryName::PreparedQuery { .. }) => {
                 return self.answer_prepared(state, buffer, zone, query_name, None);
             }
+            // Only a name without a datacenter label may fail over; naming the local one pins it.
             (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
             (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
@@ -327,6 +335,8 @@ impl Exchange<'_> {
             Staleness::NeedsLeader if !is_static => return Reply::Slow,
             Staleness::Unusable(outcome) if !is_static => outcome,
             staleness => {
+                // A name that does not depend on the catalog keeps age zero, so it is never marked
+                // stale.
                 if let (Staleness::Usable(found), false) = (staleness, is_static) {
                     age = found;
                 }
@@ -367,6 +377,8 @@ impl Exchange<'_> {
                 return service::answer(&context, state, message, self.name, labels, implied);
             }
             QueryName::PreparedQuery { labels } => {
+                // Behind a resolver, the EDNS client subnet (RFC 7871) locates the client better
+                // than the source address.
                 let subnet = self.edns.and_then(|edns| edns.subnet?.address());
                 let question = PreparedQuestion {
                     name: self.name,
@@ -407,6 +419,7 @@ impl Exchange<'_> {
         };
         match outcome {
             Some(outcome) => self.finish(state, &mut message, outcome, age),
+            // The catalog does not own this address, but a recursor may know it.
             None => self.forward(buffer),
         }
     }
@@ -427,6 +440,7 @@ impl Exchange<'_> {
             } else {
                 usize::MAX
             },
+            // Only a worker limits its scans: on the slow path a long one delays no other query.
             max_scan: self.results.map_or(MAX_SCAN, |_| usize::MAX),
         }
     }
@@ -456,8 +470,10 @@ impl Exchange<'_> {
             truncated: outcome.truncated,
         };
         let edns = self.edns;
+        // A partial answer has no code of its own in RFC 8914, so it is "Other" with a text.
         let partial = state.query.coverage.map(|_| EdeCode::Other);
         let errors = [stale_code, outcome.error.or(partial)];
+        // Extended errors travel in the OPT record, which only an EDNS client gets.
         let length = if edns.is_none() || errors == [None, None] {
             message.finish(header, edns, &[])
         } else {
@@ -488,6 +504,8 @@ impl Exchange<'_> {
         match self.results.map(|results| results.leader) {
             None => Staleness::NeedsLeader,
             Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
+            // A server holds the whole catalog, so one catch-up with the leader refreshes every
+            // name.
             Some(LeaderSync::NotAttempted) if state.catalog_mode == CatalogMode::Complete => {
                 state.query.miss = Some(LookupMiss::Freshness);
                 Staleness::NeedsLeader
@@ -496,6 +514,7 @@ impl Exchange<'_> {
                 state.catalog_mode = CatalogMode::Outdated;
                 Staleness::Usable(Duration::ZERO)
             }
+            // With `allow_stale`, an answer older than `max_stale` is still better than none.
             Some(LeaderSync::Unreachable) if allowed => Staleness::Usable(age),
             Some(LeaderSync::Unreachable) => {
                 Staleness::Unusable(Outcome::failed(EdeCode::NoReachableAuthority))

@@ -50,12 +50,14 @@ pub(crate) fn report(
     let should_log = !signals_truncation && state.log_throttle.is_due(&found.view.name);
     // Without an OPT record there is no extended error.
     let fits = context.client != ClientKind::Plain && omission.remaining >= MIN_EDE_BYTES;
+    // Counting the instances may need a scan, so skip it if no one will see the result.
     if !should_log && !fits {
         return;
     }
     let instances = found
         .candidates
         .count_distinct(context, state, omission.kind);
+    // `count_distinct` may undercount, but at least one instance is known to be omitted.
     let coverage = Coverage {
         answered: omission.answered,
         instances: instances.max(omission.answered + 1),

@@ -44,6 +44,7 @@ impl PartialAnswerLog {
         let mut hasher = DefaultHasher::new();
         service.hash(&mut hasher);
         let hash = hasher.finish();
+        // Count from 1, because 0 marks an unused entry.
         let now = since_start.as_secs() + 1;
         let entry = (hash & !u64::from(u32::MAX)) | (now & u64::from(u32::MAX));
         let start =

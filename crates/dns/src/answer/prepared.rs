@@ -47,6 +47,7 @@ pub(crate) fn answer(
     if !results.has_run_query
         && let Some(name) = prepared_query_name(name, labels)
     {
+        // Stale reads are not allowed here, so the query must run on the leader's state.
         let fresh = state.catalog_mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
         state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(PreparedQueryCall::new(
@@ -57,6 +58,7 @@ pub(crate) fn answer(
         ))));
         return None;
     }
+    // A query without instances is answered like one that does not exist.
     let selected = results.query.as_ref().filter(|it| !it.views.is_empty());
     let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
         // `_tcp.query` is the parent of names that may exist (RFC 8020).

@@ -90,6 +90,7 @@ impl QueryName {
                     implied: true,
                 },
             ),
+            // A keyword with nothing before it, as in `service.consul`, is only a parent of names.
             Some((0, _)) => (1, Self::EmptyNonTerminal),
             Some((labels, Keyword::Node)) => (labels + 1, Self::Node { labels }),
             Some((labels, Keyword::Query)) => (labels + 1, Self::PreparedQuery { labels }),
@@ -218,6 +219,7 @@ fn without_keyword(
         1 if name.label(0) == DATACENTER_LABEL => QueryName::EmptyNonTerminal,
         _ if settings.is_above_zone(name) => QueryName::EmptyNonTerminal,
         _ if settings.repeats_zone(name, zone_label) => QueryName::Missing,
+        // What remains can only be `<datacenter>` or `<datacenter>.dc`.
         _ => return QueryName::EmptyNonTerminal.with_datacenter(name, 0, zone_label, settings),
     };
     (query_name, DatacenterMatch::Unspecified)
@@ -230,6 +232,7 @@ fn parse_address_name(
     zone_label: usize,
     settings: &Settings,
 ) -> QueryName {
+    // A repeated zone comes from a resolver's search list, and must stay NXDOMAIN.
     if labels + 1 < zone_label && settings.repeats_zone(name, zone_label) {
         return QueryName::Missing;
     }

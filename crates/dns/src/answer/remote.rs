@@ -41,6 +41,8 @@ impl Exchange<'_> {
             query_name,
             QueryName::Node { .. } | QueryName::Service { .. }
         );
+        // Only the slow path may start watching a datacenter, and only for a name that needs its
+        // views.
         let remote = match remotes.find(label, self.settings, needs_views && self.results.is_some())
         {
             RemoteLookup::Found(remote) => Some(remote),
@@ -62,6 +64,8 @@ impl Exchange<'_> {
                 let datacenter = str::from_utf8(label).ok().and_then(|it| it.parse().ok());
                 self.answer_prepared(state, buffer, zone, query_name, datacenter.as_ref())
             }
+            // Parents of names, and other forms without catalog data, are the same in every
+            // datacenter.
             _ if !needs_views => self.answer_local(state, buffer, zone, query_name),
             (_, None) if self.results.is_none() => Reply::Slow,
             (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
@@ -83,11 +87,14 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
     ) -> Reply {
+        // A client agent must fetch the list from a server; a server knows it once its state is
+        // loaded.
         let is_list_current = if state.datacenters.is_partial() {
             self.results.is_some_and(|results| results.has_datacenters)
         } else {
             self.freshness.is_loaded()
         };
+        // A repeated zone comes from a search list and names no datacenter, so it needs no list.
         if is_list_current
             || self
                 .settings
@@ -103,8 +110,8 @@ impl Exchange<'_> {
         Reply::Slow
     }
 
-    /// Answers a prepared query of this datacenter or the `named` one. Generated names use the
-    /// datacenter that has the instances.
+    /// Answers a prepared query of this datacenter or of `named_datacenter`. Generated names use
+    /// the datacenter that has the instances.
     #[cold]
     pub(super) fn answer_prepared(
         &self,
@@ -117,6 +124,7 @@ impl Exchange<'_> {
         let Some(results) = self.results else {
             return Reply::Slow;
         };
+        // A query that failed over has its instances in another datacenter than the named one.
         let answering = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
         let Some(datacenter) = answering
             .or(named)
@@ -162,6 +170,7 @@ impl Exchange<'_> {
                 RemoteLookup::Found(remote) => {
                     self.try_datacenter(state, remote, buffer, (zone, query_name), true)
                 }
+                // A failover list may name a datacenter that does not exist.
                 RemoteLookup::Unknown => continue,
                 RemoteLookup::NotListed => {
                     state.query.miss = Some(LookupMiss::Datacenters);
@@ -172,6 +181,7 @@ impl Exchange<'_> {
             };
             match attempt {
                 Attempt::Reply(reply) => {
+                    // `Slow` is not an answer yet, so it must not count as a failover.
                     state.query.failed_over = (reply != Reply::Slow).then(|| datacenter.clone());
                     return reply;
                 }
@@ -183,6 +193,7 @@ impl Exchange<'_> {
         if is_unknown {
             return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
         }
+        // The negative answer relies on the remote views too, so it is stale if any of them was.
         state.query.stale = has_stale;
         self.answer_local(state, buffer, zone, query_name)
     }
@@ -242,6 +253,7 @@ impl Exchange<'_> {
         }
         let has_failed = results.is_some_and(UpstreamResults::is_unreachable);
         match remote_state.query.miss.take() {
+            // Do not wait for a datacenter that is known to be down.
             Some(_) if has_failed || (is_failover && watched.is_unreachable()) => {
                 Attempt::Unreachable
             }

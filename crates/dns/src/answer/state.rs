@@ -232,6 +232,7 @@ impl WorkerState {
         if folded.contains(&b'.') {
             return None;
         }
+        // In an outdated catalog even a cached name is unusable until a server has confirmed it.
         if self.catalog_mode == CatalogMode::Outdated
             && !is_known(&self.resolved_names, |key| is_service(key, folded))
         {
@@ -271,6 +272,7 @@ impl WorkerState {
         let folded = self.dotted.join(wire).ok_or(false)?;
         let usable = self.catalog_mode != CatalogMode::Outdated
             || is_known(&self.resolved_names, |key| is_node(key, folded));
+        // An outdated view must not be served, so treat it as a miss.
         let found = if usable {
             self.nodes.view(folded, || Some((dns.node(folded)?, 0)))
         } else {
@@ -312,6 +314,7 @@ impl WorkerState {
     #[cold]
     fn record_miss(&mut self, key: Option<ViewKey>) {
         let Some(key) = key else { return };
+        // An outdated catalog cannot trust its negative cache either.
         if self.catalog_mode == CatalogMode::Partial
             && self
                 .negative_cache
@@ -321,6 +324,7 @@ impl WorkerState {
             return;
         }
         let mut known = self.resolved_names.iter();
+        // A name that a server has already resolved for this query is never fetched again.
         match known.find(|(known, _)| *known == key) {
             Some((_, Presence::Missing)) => {}
             Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
@@ -354,6 +358,8 @@ impl WorkerState {
     /// Resets the per-query state. `known` holds the upstream results for the new query.
     pub(crate) fn start_query(&mut self, query: &[u8], known: Option<&UpstreamResults>) {
         self.query = QueryState::default();
+        // Only a partial catalog can miss after the answer has overwritten the query, so servers
+        // skip the copy.
         if self.catalog_mode != CatalogMode::Complete {
             self.catalog_mode = CatalogMode::Partial;
             self.saved_query.clear();

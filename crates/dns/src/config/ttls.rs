@@ -32,6 +32,7 @@ impl ServiceTtls {
                 None => drop(exact.insert(folded.as_bytes().into(), *ttl)),
             }
         }
+        // With the longest prefix first, the first match in `entry` is the most specific.
         prefixes.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         Self { exact, prefixes }
     }

@@ -95,6 +95,7 @@ async fn query_as(
     buffer.resize(MAX_MESSAGE_BYTES, 0);
     let settings = slow_sources.settings.load_full();
     let (step, message) = match responder.handle(&received, &mut buffer) {
+        // Same order as the slow path: static zones first, then memory with the upstream.
         Reply::Slow => {
             if let Some(next) = slow_sources.zones.answer(&query, &received, &settings) {
                 next
@@ -134,6 +135,7 @@ async fn query_as(
 /// Encodes a query as a stub resolver would, with RD set.
 fn encode_query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     let additional = u8::from(edns.is_some());
+    // The header: id 0, RD, one question, and the OPT record if there is one.
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, additional];
     query.extend_from_slice(&question.wire);
     query.extend(question.qtype().to_be_bytes());
@@ -204,6 +206,7 @@ fn describe_limit(
     }
     let is_address = matches!(qtype, rtype::A | rtype::AAAA | rtype::ANY);
     let is_plain = client.transport == Transport::Udp && client.edns.is_none();
+    // The response does not say which limit applied, so infer it from the record count.
     let reason = if is_address && written == settings.a_record_limit {
         format!("dns_config.a_record_limit is {written}")
     } else if is_plain && written == settings.udp_answer_limit {

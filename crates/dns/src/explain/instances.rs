@@ -54,6 +54,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
     };
     let eligible =
         || candidates().filter_map(|it| question.eligible_view(it.node, it.instance).ok());
+    // One instance with an address rules out a CNAME for the whole service (RFC 2181 §10.1).
     let has_addresses = eligible().any(|view| view.family() != Family::Host);
     // An instance on an unreachable node is included only if there is no other.
     let has_reachable =
@@ -72,6 +73,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
                 ));
             }
             let record = question.record(&view, has_addresses)?;
+            // Answers contain each record once, so only its first instance counts as included.
             if let Some(first) = drawn.get(&record) {
                 return Err(format!("same record as {first}: {record}"));
             }
@@ -81,6 +83,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
         });
         instances.registered += 1;
         instances.included += usize::from(result.is_ok());
+        // Instances beyond the limit are still counted, just not listed.
         if instances.shown.len() < MAX_INSTANCES {
             instances.shown.push(candidate.report(result));
         }

@@ -93,6 +93,7 @@ impl Question {
         }
         let wire = wire_from_text(name, MAX_NAME_BYTES)?;
         let record_type = parse_type(record_type)
+            // The input is echoed in the error, so its length is limited.
             .ok_or_else(|| QuestionError::Type(record_type.chars().take(64).collect()))?;
         Ok(Self { wire, record_type })
     }
@@ -148,9 +149,11 @@ impl Explainer {
             answers::query_all(&sources, &self.slow_sources, question).await;
         let name = question.name();
         let failover = remote::failover_note(&sources, &name, failed_over.as_ref());
+        // If another datacenter answered, the explanation must use its catalog and settings.
         let sources =
             remote::remote_sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
         let settings = sources.settings.load_full();
+        // Use a client without limits, so that the rule covers every instance.
         let context = Context {
             settings: &settings,
             qtype: question.qtype(),

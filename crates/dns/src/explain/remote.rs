@@ -48,6 +48,7 @@ pub(super) fn remote_sources(
     };
     let is_named =
         datacenter_match == DatacenterMatch::Remote && sources.datacenters.contains(label);
+    // If the named datacenter only produced SERVFAIL, there are no views to explain from.
     let datacenter = match failed_over {
         None if is_named && replies.iter().any(is_answered) => {
             str::from_utf8(label).ok()?.parse().ok()?
@@ -59,6 +60,7 @@ pub(super) fn remote_sources(
         settings: Arc::new(ArcSwap::from_pointee(settings)),
         ..sources.clone()
     };
+    // Only node and service names are answered from that datacenter's views.
     if matches!(
         query_name,
         QueryName::Node { .. } | QueryName::Service { .. }
@@ -78,6 +80,7 @@ pub(super) fn failover_note(
     name: &Name,
     answering: Option<&Datacenter>,
 ) -> Option<String> {
+    // A name with a datacenter label never fails over.
     let (QueryName::Service { labels, .. }, DatacenterMatch::Unspecified, _) =
         parse_name(sources, name)?
     else {

@@ -123,6 +123,8 @@ fn catalog_name(
         {
             QueryName::Missing
         }
+        // Had the datacenter answered, the settings would be its own and the name would count as
+        // local.
         (
             QueryName::Node { .. } | QueryName::Service { .. } | QueryName::PreparedQuery { .. },
             DatacenterMatch::Remote,
@@ -302,6 +304,7 @@ fn service_name(
                 rule.notes.push(note.to_owned());
             }
             let queried = lossy_string(lookup::split_service_name(name, labels).0);
+            // Point out the fallback spelling, since the name differs from the registered one.
             if queried.contains('-') && queried.replace('-', "_").eq_ignore_ascii_case(service) {
                 let note = format!("no service is named {queried:?}: - is read as _");
                 rule.notes.push(note);
@@ -339,6 +342,7 @@ fn missing_service(
     let (service, tags) = lookup::split_service_name(name, labels);
     let service = lossy_string(service);
     let tags: Vec<String> = tags().into_iter().map(lossy_string).collect();
+    // The name failed to match, so tell an unknown service apart from unknown tags.
     let found = service.parse().ok().and_then(|name| state.service(&name));
     let Some(entry) = found else {
         let meaning = format!("no service named {service:?} is registered");

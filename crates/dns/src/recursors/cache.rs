@@ -62,6 +62,7 @@ impl Cache {
             }
             generations.young.get(&key)?.clone()
         };
+        // An expired entry is not removed here; it is overwritten or evicted with its generation.
         let age = u32::try_from((clock::now() - entry.stored_at).as_secs()).ok();
         let age = age.filter(|age| *age < entry.ttl_seconds)?;
         let mut found = Message::from_vec(&entry.response).ok()?;
@@ -111,6 +112,8 @@ impl Cache {
 impl Generations {
     fn insert(&mut self, key: Request, entry: Entry, generation_entries: usize) {
         self.old.remove(&key);
+        // Rotating drops the old generation, which holds the entries unused since the last
+        // rotation.
         if self.young.len() >= generation_entries && !self.young.contains_key(&key) {
             self.old = mem::take(&mut self.young);
         }
@@ -118,8 +121,8 @@ impl Generations {
     }
 }
 
-/// Returns whether `found` has none of the requested records. A negative answer may still contain
-/// aliases.
+/// Returns whether a response has none of the requested records. A negative answer may still
+/// contain aliases.
 pub(super) fn is_negative(request: &Request, found: &Message) -> bool {
     let has_records = match request.question.query_type {
         RecordType::ANY => !found.answers.is_empty(),

@@ -133,6 +133,7 @@ pub(super) async fn send_query(
     };
     if request.has_edns && rejects_edns {
         let plain = Request::plain(request.question.clone());
+        // If the retry fails too, the first result is the more informative one.
         return exchange.run(&plain).await.or(first);
     }
     first
@@ -156,11 +157,14 @@ impl Exchange {
         match timeout(self.interval, &mut udp).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),
+            // UDP is overdue but may still succeed, so race it against TCP.
             Err(_) => Ok(select_ok([udp, self.over_tcp(request).boxed()]).await?.0),
         }
     }
 
     async fn over_udp(&self, request: &Request) -> io::Result<Message> {
+        // All attempts share one socket and id, so a delayed response to an earlier one still
+        // counts.
         let (socket, id) = (connect_udp(self.server).await?, rand::random());
         let plain = Request::plain(request.question.clone());
         for attempt in 1..=UDP_ATTEMPTS {
@@ -216,6 +220,8 @@ async fn receive(socket: &UdpSocket, id: u16, request: &Request) -> io::Result<O
             continue;
         }
         match Message::from_vec(&bytes) {
+            // A response to another question may be forged, so keep waiting for the real one
+            // (RFC 5452 §9.1).
             Ok(response) if !request.matches(&response) => {}
             response => return Ok(response.ok()),
         }

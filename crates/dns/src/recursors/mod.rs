@@ -70,6 +70,7 @@ impl Recursors {
 
     fn resolver(&self, options: &RecursorOptions) -> Arc<Resolver> {
         let mut current = self.current();
+        // Cached answers and health belong to the old recursors, so changed options start afresh.
         current.take_if(|resolver| resolver.options != *options);
         let new = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
         Arc::clone(current.get_or_insert_with(new))

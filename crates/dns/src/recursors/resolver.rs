@@ -82,10 +82,13 @@ impl Resolver {
     ) -> Message {
         let count = |outcome| self.metrics.lookups.with([outcome]).inc();
         let failure = || response::servfail(EdeCode::NoReachableAuthority);
+        // Check the cache before taking a permit, so that cached names are answered during an
+        // outage.
         if let Some(found) = self.cache.get(&request) {
             count("cached");
             return found;
         }
+        // Fail fast instead of queueing behind a dead recursor.
         let Ok(permit) = Arc::clone(in_flight).try_acquire_owned() else {
             count("busy");
             return failure();
@@ -116,7 +119,10 @@ impl Resolver {
         let resolver = Arc::clone(self);
         self.tasks.spawn(async move {
             let found = resolver.query_in_order(&request, transport).await;
+            // The result is already cached if it can be, so a client that misses this lookup finds
+            // it there.
             resolver.lookups().remove(&request);
+            // All clients may have given up, so a failed send is not an error.
             drop((sender.send(found), permit));
         });
         (lookup, None)
@@ -127,6 +133,8 @@ impl Resolver {
         for (position, server) in self.order() {
             match server.query(request, transport).await {
                 Ok(mut found) if response::is_conclusive(&found) => {
+                    // herald only relays this answer, so neither the recursor's AA bit nor its
+                    // transaction signature applies.
                     found.metadata.authoritative = false;
                     found.signature = None;
                     self.limit_ttls(request, &mut found, position > 0);
@@ -155,6 +163,7 @@ impl Resolver {
             servers.shuffle(&mut rand::rng());
         }
         let mut order: Vec<_> = servers.into_iter().enumerate().collect();
+        // The sort is stable, so the strategy's order holds within each group.
         order.sort_by_cached_key(|(_, server)| server.is_unresponsive());
         order
     }
@@ -167,6 +176,7 @@ impl Resolver {
             negative = negative.min(FALLBACK_MAX_NEGATIVE_TTL);
         }
         let is_negative = cache::is_negative(request, found);
+        // The SOA in the authority section decides how long a negative answer is cached.
         let sections = [
             (&mut found.answers, positive),
             (

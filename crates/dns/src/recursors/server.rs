@@ -77,6 +77,8 @@ impl Server {
             transport,
             self.timeout
         ));
+        // Wait for one retransmission interval only, so that probing starts before the query times
+        // out.
         let early = tokio::time::timeout(self.timeout / UDP_ATTEMPTS, &mut response).await;
         let result = if let Ok(result) = early {
             result
@@ -93,6 +95,7 @@ impl Server {
                 self.record_no_response(sent, error);
                 self.start_probing(sent, &request.question);
             }
+            // A local error says nothing about the recursor's health.
             Err(_) => {}
         }
         result
@@ -108,6 +111,7 @@ impl Server {
 
     fn record_no_response(&self, since: Instant, error: &io::Error) {
         let mut health = self.health();
+        // A response to any query since this one was sent proves that the recursor is alive.
         if health.responded_at < Some(since) && !health.is_unresponsive {
             health.is_unresponsive = true;
             let address = self.address;
@@ -119,6 +123,8 @@ impl Server {
         let mut health = self.health();
         if health.responded_at < Some(since) && !health.is_probed {
             health.is_probed = true;
+            // Prefer a question that is known to work, since the unanswered name may itself be the
+            // problem.
             let question = health.answered.as_ref().unwrap_or(unanswered).clone();
             self.tasks
                 .spawn(probe(Arc::downgrade(self), since, question));
@@ -150,6 +156,8 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         }
         {
             let mut health = server.health();
+            // Check and clear under one lock, so that a new failure either sees this probe running
+            // or starts another.
             if health.responded_at >= Some(since) && !health.is_unresponsive {
                 health.is_probed = false;
                 return;

@@ -89,6 +89,8 @@ impl AliasResolver<'_> {
             let first = response::for_query(&message, found, client, settings);
             let mut targets = first.answers.iter().filter_map(alias_target);
             let has_local_target = targets.any(|target| self.is_authoritative_for(target));
+            // Unless the chain leads back into herald's zones, the recursor's answer is already
+            // complete.
             if !(has_local_target && response::follows_aliases(question.query_type)) {
                 return response::encode(first, max_bytes, true, settings);
             }
@@ -124,6 +126,7 @@ impl AliasResolver<'_> {
             chain.has_catalog |= source == Source::Catalog;
             let mut is_open = false;
             while let Some(target) = chain.advance(&found) {
+                // The chain loops, so return the aliases collected so far and nothing else.
                 if chain.aliases.iter().any(|alias| alias.name == target) {
                     return empty();
                 }
@@ -137,6 +140,7 @@ impl AliasResolver<'_> {
                 is_open = true;
             }
             if !is_open || chain.ends_in(&found) {
+                // From a recursor only the SOA is retained, which a negative answer needs.
                 if source == Source::Recursors {
                     found
                         .authorities
@@ -165,11 +169,13 @@ impl AliasResolver<'_> {
             ZoneMatch::External => {}
             ZoneMatch::Static => {
                 let found = self.zones.lookup(question)?;
+                // A referral is of no use to a stub resolver, so it falls through to the recursors.
                 if !(may_recurse && response::is_referral(&found)) {
                     return Some((Source::StaticZone, found));
                 }
             }
             ZoneMatch::Catalog(_) | ZoneMatch::Reverse(_) => match self.query_memory(query).await {
+                // A reverse name that the catalog does not own falls through to the recursors.
                 Ok((Reply::Forward, _)) => {}
                 Ok((Reply::Send(_) | Reply::Alias { .. }, bytes)) => {
                     let found = Message::from_vec(&bytes);
@@ -240,6 +246,7 @@ impl Chain {
     fn finish(mut self, answer: &mut Message, mut last: Message) {
         merge_options(answer, &last);
         if response::is_conclusive(&last) {
+            // The aliases in `last` are already part of the chain, so they must not be added twice.
             last.answers.retain(|it| self.is_wanted(it));
             last.answers.splice(..0, self.aliases.drain(..));
         } else {
@@ -285,6 +292,7 @@ fn merge_options(answer: &mut Message, step: &Message) {
         .edns
         .as_ref()
         .and_then(|it| it.option(EdnsCode::Subnet));
+    // A non-zero scope means that the answer depends on the client's subnet (RFC 7871).
     if let Some(option @ EdnsOption::Subnet(subnet)) = subnet
         && subnet.scope_prefix() > 0
     {

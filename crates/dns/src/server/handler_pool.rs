@@ -43,6 +43,7 @@ impl<H: Handler> HandlerPool<H> {
 
     fn acquire(&self) -> PooledHandler<H> {
         let free = self.free.lock();
+        // Moving the guard into the block releases the lock before a new handler is built.
         let pooled = { free }.pop();
         pooled.unwrap_or_else(|| PooledHandler {
             handler: (self.factory)(),

@@ -190,6 +190,7 @@ fn rcode(message: &[u8]) -> usize {
 
 fn bucket(nanoseconds: u64) -> usize {
     let micros = nanoseconds.div_ceil(1_000);
+    // Subtracting 1 puts an exact power of two into its own bucket, since the bounds are inclusive.
     let bits = u64::BITS - micros.saturating_sub(1).leading_zeros();
     usize::try_from(bits).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
@@ -375,6 +376,7 @@ impl SumMetric {
             let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
             let counts = (0..BUCKETS)
                 .map(|at| total(&|row| row.latency_buckets.get(at).map_or(0, RowCounter::get)));
+            // The encoder writes a bound of `f64::MAX` as `+Inf`.
             let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
             let seconds = total(&|row| row.nanoseconds.get()) as f64 / 1e9;
             let count = buckets.iter().map(|(_, count)| count).sum();

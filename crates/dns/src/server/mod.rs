@@ -88,6 +88,7 @@ pub fn start<H: Handler>(
     if config.addresses.is_empty() {
         return Err(StartError::NoAddress);
     }
+    // Bind before spawning anything, so that a port conflict leaves nothing running.
     let workers = config.worker_count();
     let bound = socket::bind(config, workers)?;
     let addresses = bound.iter().map(|bound| bound.address).collect();
@@ -108,6 +109,8 @@ pub fn start<H: Handler>(
         Arc::clone(&dns_metrics),
         tasks,
     );
+    // Workers block in system calls on their own threads, so they poll a flag instead of awaiting
+    // the token.
     let stop = stop_flag(tasks);
     let runtime = tokio::runtime::Handle::current();
     for index in 0..workers {
@@ -179,6 +182,7 @@ fn stop_flag(tasks: &Tasks) -> Arc<AtomicBool> {
     }
     let flag = Arc::new(AtomicBool::new(false));
     let guard = SetOnDrop(Arc::clone(&flag));
+    // The task never finishes by itself; cancelling or dropping it runs the guard.
     tasks.spawn(async move {
         let _guard = guard;
         std::future::pending::<()>().await;

@@ -231,6 +231,7 @@ impl SlowPath {
             started: clock::now(),
             permit: Some(permit),
         });
+        // The channel has capacity for every permit, so sending fails only during shutdown.
         if job.is_some_and(|job| self.jobs.try_send((job, reply_to())).is_ok()) {
             return 0;
         }
@@ -252,6 +253,7 @@ async fn dispatch(mut jobs: mpsc::Receiver<(Job, ReplyTarget)>, pool: Arc<Pool>,
 impl Pool {
     async fn run_job(self: Arc<Self>, mut job: Job, reply_to: ReplyTarget) {
         if job.step == Reply::Slow {
+            // The query may turn out to need another datacenter, which gets extra time.
             let deadline = job.started + self.deadline + WAN_EXTRA_TIME;
             let outcome = tokio::time::timeout_at(deadline, self.answer(&job)).await;
             match outcome.unwrap_or(Err(EdeCode::NoReachableAuthority)) {
@@ -268,6 +270,8 @@ impl Pool {
             // The remaining step may wait for the recursors, so swap to one of their permits.
             job.permit = self.capacity.try_acquire(job.step);
         }
+        // Only UDP gets here, which has space for a single message; TCP streams its transfers
+        // itself.
         if job.step == Reply::Transfer {
             let answer = self
                 .sources
@@ -283,6 +287,7 @@ impl Pool {
             .complete(&*self.memory, job.step, &job.message, &job.received);
         // Without a permit the step is skipped, and the client gets SERVFAIL.
         let completed = OptionFuture::from(job.permit.as_ref().map(|_| completed));
+        // A recursor can take seconds, which must not delay shutdown.
         let answer = self.stopping.run_until_cancelled(completed).await;
         let answer = answer.flatten().flatten();
         let answer = answer.unwrap_or_else(|| servfail(&job, EdeCode::NoReachableAuthority));
@@ -325,6 +330,7 @@ impl Pool {
         }
         // Reserve a tenth of the time to answer from memory if the upstream times out.
         let upstream_deadline = job.started + self.deadline * 9 / 10;
+        // Wait without a concurrency permit, so that static zones are answered in the meantime.
         self.sources
             .freshness
             .wait_until_loaded(upstream_deadline)
@@ -341,6 +347,7 @@ impl Pool {
             .upstream
             .resolve(&self.sources.datacenters, upstream_deadline, attempt)
             .await?;
+        // The first attempt already counted the query; only these flags are new.
         let row = match job.received.transport {
             Transport::Udp => &self.metrics.slow,
             Transport::Tcp => &self.metrics.tcp,
@@ -376,12 +383,15 @@ fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) 
         Reply::Alias { has_edns, .. } => has_edns,
         _ => question.is_some_and(|end| has_opt(query, end)),
     };
+    // Without a valid question, only the 12-byte header is sent.
     let end = question.unwrap_or(12);
     let [_, _, flags, rcode, counts @ ..] = buffer else {
         return 0;
     };
     // The opcode and RD are echoed; QR is set (RFC 1035 §4.1.1). CD is echoed, RCODE is 2.
     *flags = (*flags & 0x79) | 0x80;
+    // A forwarded query implies that the client may recurse; an unfinished answer already has the
+    // right RA bit.
     let recursion_available = match step {
         Reply::Forward => 0x80,
         Reply::Alias { .. } => *rcode & 0x80,
@@ -420,9 +430,12 @@ fn question_end(query: &[u8]) -> Option<usize> {
         match usize::from(*query.get(offset)?) {
             0 => break,
             label @ 1..=63 => offset += 1 + label,
+            // A longer length byte is a compression pointer or reserved, and neither belongs in a
+            // question.
             _ => return None,
         }
     }
+    // The root label, the type and the class follow.
     let end = offset + 5;
     (end <= query.len()).then_some(end)
 }

@@ -1,7 +1,6 @@
 //! Binds the DNS sockets and reads the kernel's drop counters for them.
 //!
-//! This module only sets sockets up. `server` reads the datagrams, and `tcp` serves the
-//! connections.
+//! This module only sets sockets up. `udp` reads the datagrams, and `tcp` serves the connections.
 //!
 //! **Invariant**: an address's TCP listener is bound before its UDP sockets, and without
 //! `SO_REUSEPORT`. Workers share the UDP port, so two agents could share it unnoticed; the listener
@@ -78,6 +77,8 @@ pub(crate) struct BoundSockets {
 
 /// Binds every address of `config`, with a UDP socket for each of `workers` workers.
 pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
+    // A port that the system picks is free only for TCP on the first address, so a conflict is
+    // retried with another.
     let mut attempts = if config.port == 0 {
         MAX_PORT_ATTEMPTS
     } else {
@@ -119,9 +120,11 @@ fn bind_one(
     let only_v6 = address.is_ipv6() && !is_dual_stack(address, config);
     let listener = match config.sockets.take_tcp(address) {
         Some(listener) => listener.set_nonblocking(true).map(|()| listener),
+        // Hand a new listener to the service manager, so that the next agent can inherit it.
         None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
     };
     let listener = listener.map_err(failed("tcp", address))?;
+    // With port 0, this is where the port for the UDP sockets becomes known.
     let address = listener.local_addr().map_err(failed("tcp", address))?;
     let inherited = config.sockets.take_udp(address);
     let udp_sockets = if inherited.is_empty() {
@@ -205,11 +208,13 @@ impl DnsSocket {
     fn adopt(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
         let socket = Socket::from(socket);
         system::prepare(&socket, address)?;
+        // An inherited socket may be non-blocking, but workers block in the receive.
         socket.set_nonblocking(false)?;
         Self::new(socket.into(), address, config)
     }
 
     fn new(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
+        // The timeouts let a blocked worker notice the stop signal.
         socket.set_read_timeout(Some(POLL_TIMEOUT))?;
         socket.set_write_timeout(Some(POLL_TIMEOUT))?;
         let inode = system::inode(&socket);
@@ -359,6 +364,7 @@ pub(crate) mod system {
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
         let stamps = setsockopt(socket, sockopt::ReceiveTimestampns, &true);
         super::warn_if_unsupported("receive time stamps, by which DNS sheds overload", stamps);
+        // A wildcard socket must learn each query's destination, to reply from that address.
         if address.ip().is_unspecified() {
             if address.is_ipv6() {
                 setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;

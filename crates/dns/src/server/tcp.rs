@@ -135,6 +135,7 @@ impl<H: Handler> Server<H> {
     fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
         let Ok(permit) = self.clients.try_acquire(peer.ip()) else {
             self.metrics.tcp_rejected.inc();
+            // Log once per address, so that a connection flood cannot flood the log.
             if self.rejection_log.should_log(peer.ip()) {
                 tracing::warn!(client = %peer.ip(), "rejected a DNS connection: too many are open");
             }
@@ -185,6 +186,8 @@ impl<H: Handler> Connection<H> {
             // no buffer.
             while !self.incoming.is_empty() {
                 let before = self.incoming.len();
+                // Only a real query extends the idle timeout, so other messages cannot hold the
+                // connection open.
                 if self.answer_buffered().await? {
                     deadline = clock::now() + limits.idle_timeout;
                 }
@@ -203,6 +206,7 @@ impl<H: Handler> Connection<H> {
 
     /// Reads some bytes, and meanwhile sends any pending answers that complete.
     async fn read(&mut self, deadline: Instant) -> Result<(), CloseReason> {
+        // Reserve the whole message at once if its length is already known.
         let missing = missing_bytes(&self.incoming).max(1);
         self.incoming
             .reserve(missing.clamp(READ_BYTES, MAX_MESSAGE_BYTES));
@@ -241,6 +245,7 @@ impl<H: Handler> Connection<H> {
             let range = offset + 2..offset + 2 + length;
             offset = range.end;
             answered |= self.answer(range).await?;
+            // Flush early, so that a client that pipelines without reading cannot grow the buffer.
             if self.outgoing.len() >= FLUSH_BYTES {
                 self.flush().await?;
             }
@@ -304,6 +309,7 @@ impl<H: Handler> Connection<H> {
             NextStep::Answered => {}
             NextStep::Wait(mut answer) => match timeout(IN_ORDER_WAIT, &mut answer).await {
                 Ok(answer) => self.push(answer.ok().as_deref(), start),
+                // Do not let one slow query block the rest of the pipeline.
                 Err(_) => self.defer(answer, start),
             },
             NextStep::Defer(answer) => self.defer(answer, start),
@@ -357,6 +363,8 @@ impl<H: Handler> Connection<H> {
         let write = self.stream.write_all(&self.outgoing);
         let written = timeout(self.server.limits.write_timeout, write).await;
         written.map_err(|_| CloseReason::Stalled)??;
+        // Free the buffer, so that an idle connection holds no memory. After a failed write it
+        // stays filled, which `run` checks.
         self.outgoing = Vec::new();
         Ok(())
     }

@@ -57,6 +57,7 @@ pub(super) fn for_each(
     let mut open = None;
     for (bytes, line) in file.split(|byte| *byte == b'\n').zip(1..) {
         let mut rest = decode_line(bytes, line)?;
+        // Inside parentheses a line continues the current entry instead of starting one.
         if open.is_none() {
             entry.line = line;
             entry.is_indented = rest.starts_with(char::is_whitespace);
@@ -67,12 +68,14 @@ pub(super) fn for_each(
         {
             match (word, open) {
                 ("(", None) => open = Some(line),
+                // Parentheses do not nest, so the earlier one is the likely error.
                 ("(", Some(earlier)) => return Err(unclosed(earlier)),
                 (")", Some(_)) => open = None,
                 (")", None) => return Err(ZoneFileError::at(line, "\")\" closes nothing")),
                 _ => entry.words.push(word),
             }
         }
+        // Blank lines and comment lines have no words and are skipped.
         if open.is_none() && !entry.words.is_empty() {
             visit(&entry).map_err(|reason| ZoneFileError::at(entry.line, reason))?;
         }

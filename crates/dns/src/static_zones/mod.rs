@@ -89,6 +89,7 @@ impl StaticZones {
                 paths.push(path);
             }
         }
+        // Directory order is arbitrary; sorting makes the origins and the first error reproducible.
         paths.sort();
         let mut zones = HashMap::new();
         let mut origins = Vec::new();
@@ -117,6 +118,7 @@ impl StaticZones {
         received: &ReceivedQuery,
         settings: &Settings,
     ) -> Option<(Reply, Vec<u8>)> {
+        // Every slow path query passes here, so skip decoding if there are no zones.
         if self.zones.is_empty() {
             return None;
         }
@@ -142,6 +144,7 @@ impl StaticZones {
         let accepted = parsed.edns.as_ref().map(Edns::max_payload);
         let max_bytes = received.max_answer_bytes(accepted, settings);
         if is_alias && response::follows_aliases(question.query_type) {
+            // Encode without a size limit; the alias resolver applies it to the finished answer.
             let bytes = answer.to_vec().ok()?;
             let step = Reply::Alias {
                 length: bytes.len().try_into().ok()?,

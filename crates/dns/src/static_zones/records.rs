@@ -70,6 +70,7 @@ impl ZoneBuilder<'_> {
             [first, rest @ ..] if !entry.is_indented => {
                 (parse_name(first, Some(&self.origin))?, rest)
             }
+            // An indented record inherits the previous record's name (RFC 1035 §5.1).
             rest => (self.previous.as_ref().ok_or(NO_NAME)?.0.clone(), rest),
         };
         let (ttl, record_type, fields) = parse_ttl_and_type(rest)?;
@@ -111,6 +112,8 @@ impl ZoneBuilder<'_> {
                 .records_without_rrsigs()
                 .any(|it| it.data == record.data);
             match record_type {
+                // Identical records are merged (RFC 2181 §5), but a second SOA is an error even if
+                // it is equal.
                 _ if is_duplicate && record_type != RecordType::SOA => return Ok(()),
                 // A name may have only one of these, and hickory would silently drop the other.
                 RecordType::SOA | RecordType::CNAME => {
@@ -169,9 +172,11 @@ fn parse_rdata(record_type: RecordType, fields: &[&str], origin: &Name) -> Resul
     if fields.is_empty() {
         return Err(format!("the {record_type} record has no data"));
     }
+    // hickory would silently ignore extra fields, which can hide a missing line break.
     if let Some(extra) = max_fields(record_type).and_then(|count| fields.get(count)) {
         return Err(bad(format!("{extra:?} is one field too many")));
     }
+    // Only the data is needed, so the name and TTL are placeholders.
     let mut line = format!("@ 0 {record_type}");
     for field in fields {
         // hickory accepts quotes only outside parentheses, and treats `@` and `$` as data only

@@ -33,6 +33,8 @@ impl Zone {
     pub(super) fn new(apex: Name, records: impl Iterator<Item = Record>) -> Self {
         let mut nodes = HashMap::<Name, Vec<Record>>::new();
         for record in records {
+            // Ancestors are added even without records, so that they answer NODATA and not NXDOMAIN
+            // (RFC 8020).
             for depth in apex.iter().count()..record.name.iter().count() {
                 nodes.entry(record.name.trim_to(depth)).or_default();
             }
@@ -68,6 +70,7 @@ impl Zone {
         match self.find(name, query_type) {
             Match::Missing => found.metadata.response_code = ResponseCode::NXDomain,
             Match::Node(node) if query_type == RecordType::ANY => found.answers = node.to_vec(),
+            // A CNAME answers every type (RFC 1034 §3.6.2).
             Match::Node(node) if has_type(node, RecordType::CNAME) => found.answers = node.to_vec(),
             Match::Node(node) => found.answers = record_set(node, query_type),
             Match::Delegation(node) => {
@@ -80,6 +83,7 @@ impl Zone {
             record.name = name.clone();
         }
         shuffle_addresses(&mut found.answers);
+        // A referral also has no answers, but it is not negative and gets no SOA.
         if found.answers.is_empty() && found.authoritative {
             found.authorities.extend(self.negative_soa());
         }
@@ -98,6 +102,8 @@ impl Zone {
 
     fn find(&self, name: &Name, query_type: RecordType) -> Match<'_> {
         let labels = name.iter().count();
+        // Walk down from the apex, whose own NS records are no delegation, so that the highest zone
+        // cut wins.
         for depth in self.apex.iter().count() + 1..=labels {
             let ancestor = name.trim_to(depth);
             let Some(node) = self.nodes.get(&ancestor) else {
@@ -124,6 +130,8 @@ impl Zone {
                 RData::SRV(service) => &service.target,
                 _ => continue,
             };
+            // Targets outside the zone have no addresses here, and a shared target is added only
+            // once.
             if !self.apex.zone_of(target) || addresses.iter().any(|it| it.name == *target) {
                 continue;
             }

@@ -98,6 +98,7 @@ impl Content<'_> {
                 _ => {}
             }
         }
+        // An estimate is enough. Each node counts twice: with and without the datacenter label.
         let zone_size = summary.records + summary.targets.len() + 2 * self.catalog.node_count();
         (difference.removed.len() + difference.added.len() <= zone_size).then_some(difference)
     }
@@ -145,11 +146,13 @@ impl Summary {
         let changed: BTreeSet<_> = if let Some(revision) = revision {
             revision.services().cloned().collect()
         } else {
+            // Rebuild everything, including the services that are gone and must be removed.
             let all = content.catalog.services().map(|it| &it.name);
             all.chain(self.services.keys()).cloned().collect()
         };
         for name in changed {
             let (built, before) = (content.service(&name), self.remove(&name));
+            // Warn only when a service first exceeds the limit, not on every transfer.
             if built.omitted > 0 && before.omitted == 0 {
                 tracing::warn!(
                     "zone transfers leave out {} instances of {name}: a name has at most {} records of \

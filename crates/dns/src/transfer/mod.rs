@@ -2,8 +2,8 @@
 //!
 //! This module authorizes requests and picks the response. `content` lists the records that
 //! `records` builds, `response` packs them into messages, `tsig` signs those, and `notify` notifies
-//! the secondaries of each change. The serial and settings are replicated in `store::zone`, so
-//! every server serves the same zone for a given serial.
+//! the secondaries of each change. The serial and settings are replicated in `herald_store::zone`,
+//! so every server serves the same zone for a given serial.
 //!
 //! **Invariant**: a transfer comes from a single published state.
 //!
@@ -96,6 +96,8 @@ impl Primary {
         received: &ReceivedQuery,
         settings: Arc<Settings>,
     ) -> mpsc::Receiver<Vec<u8>> {
+        // The small channel applies backpressure, so a slow secondary never causes the zone to be
+        // buffered.
         let (sender, messages) = mpsc::channel(2);
         let Ok(request) = Message::from_vec(query) else {
             let id = query.first_chunk().copied().map_or(0, u16::from_be_bytes);
@@ -130,6 +132,7 @@ impl Primary {
                 response.failure(ResponseCode::ServFail)
             }
         };
+        // The channel is still empty, so there is capacity for the message.
         drop(single_message.map(|message| sender.try_send(message)));
         messages
     }
@@ -154,6 +157,7 @@ impl Primary {
                 &format!("its signature fails with {error:?}"),
             );
         }
+        // The SOA is public, since anyone can query it; only transfers are restricted.
         if query_type != Some(RecordType::SOA) {
             if !options.allows(client) {
                 let reason =
@@ -177,6 +181,7 @@ impl Primary {
                 reject(ResponseCode::Refused, "AXFR needs TCP")
             }
             (Some(RecordType::AXFR), _) => Plan::Transfer(None),
+            // An IXFR request must carry the secondary's SOA (RFC 1995 §3).
             (Some(RecordType::IXFR), None) => Plan::Fail(ResponseCode::FormErr),
             (Some(RecordType::IXFR), Some(secondary_serial))
                 if serial.is_after(secondary_serial) && !is_udp =>
@@ -211,6 +216,7 @@ impl Primary {
         };
         summary.advance(&content);
         set_count(&self.0.metrics.omitted, summary.omitted);
+        // Without a usable difference, an IXFR is answered with the whole zone (RFC 1995 §4).
         let difference = from.and_then(|from| Some((from, content.difference(from, &summary)?)));
         let soa = |serial| once(origin.soa(serial));
         let body: Box<dyn Iterator<Item = _>> = if let Some((from, difference)) = difference {
@@ -225,7 +231,9 @@ impl Primary {
             self.count("whole");
             Box::new(content.all_records(summary.targets()))
         };
+        // Release the lock before sending, or one slow secondary would block all other transfers.
         drop(summary);
+        // A transfer starts and ends with the current SOA (RFC 5936 §2.2).
         let mut messages = response.stream(soa(serial).chain(body).chain(soa(serial)));
         if messages.any(|message| sender.blocking_send(message).is_err()) {
             self.count("broken");

@@ -48,6 +48,8 @@ impl Primary {
                     join_all(each.map(|to| {
                         primary.notify_loop(source_address(&local, *to), *to, &settings)
                     }));
+                // A reload drops all loops and restarts them. With no secondaries, `all` would
+                // finish immediately and end the task.
                 tokio::select! {
                     _ = all, if !settings.transfer.notify.is_empty() => return,
                     open = reloaded.changed() => if open.is_err() { return },
@@ -78,6 +80,7 @@ impl Primary {
                 Err(_) => ("unanswered", Some("it does not answer".to_owned())),
             };
             self.0.metrics.notifies.with([outcome]).inc();
+            // Log only transitions, so that a dead secondary does not flood the log.
             match (&failure, retry) {
                 (Some(reason), None) => {
                     tracing::warn!("cannot notify the secondary {to}: {reason}");
@@ -85,11 +88,13 @@ impl Primary {
                 (None, Some(_)) => tracing::info!("the secondary {to} accepts NOTIFY again"),
                 _ => {}
             }
+            // Back off exponentially while the secondary keeps failing.
             retry = failure
                 .map(|_| retry.map_or(RESPONSE_TIMEOUT, |wait| MAX_NOTIFY_INTERVAL.min(wait * 2)));
             // Changes during the delay still wake the watcher, and are coalesced into the next
             // NOTIFY.
             sleep_until(sent + settings.transfer.notify_interval).await;
+            // Wait for a change, but notify again after the timeout even without one.
             drop(
                 timeout_at(
                     sent + retry.unwrap_or(MAX_NOTIFY_INTERVAL),
@@ -107,6 +112,8 @@ fn source_address(local: &[IpAddr], to: SocketAddr) -> IpAddr {
     let reaches =
         |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());
     let local = local.iter().filter(reaches);
+    // Prefer an address of the same kind: loopback for a loopback secondary, and routable
+    // otherwise.
     match (
         local.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback()),
         to,
@@ -146,6 +153,7 @@ fn encode_notify(id: u16, soa: &records::Record, settings: &Settings) -> Option<
     let mut message = Message::new(id, MessageType::Query, OpCode::Notify);
     message.metadata.authoritative = true;
     message.add_query(Query::query(zone.clone(), RecordType::SOA));
+    // The SOA tells the secondary the new serial (RFC 1996 §3.7).
     message.add_answer(Record::from_rdata(zone, soa.ttl, data));
     if let Some(key) = tsig::key(&settings.transfer) {
         message.finalize(&key, tsig::now()).ok()?;

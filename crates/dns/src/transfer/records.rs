@@ -91,6 +91,7 @@ impl Origin {
 
     pub(super) fn node(&self, node: &NodeView) -> Vec<Record> {
         let mut data: Vec<_> = zone::addresses(node).map(address).collect();
+        // A CNAME is allowed only if the name has no addresses.
         if data.is_empty() {
             data.extend(node.host.as_deref().map(alias));
         }
@@ -120,6 +121,7 @@ impl Origin {
             let addresses = self.addresses(&group);
             let is_alias = addresses.iter().any(|(rtype, _)| *rtype == rtype::CNAME);
             let (plain, srv_only) = self.names(&name, tag.as_deref());
+            // A name with a CNAME may have no other records, so its SRV records are omitted there.
             let beside = if is_alias { &[][..] } else { &srv };
             built
                 .records
@@ -128,6 +130,8 @@ impl Origin {
             if tag.is_none() {
                 built.omitted = omitted;
             }
+            // `ns.<zone>`, the target of the NS record, resolves to the servers. It must not be an
+            // alias (RFC 2181 §10.3).
             if tag.is_none() && name.as_bytes() == SERVER_SERVICE && !is_alias {
                 let ttl = self.settings.node_ttl;
                 built
@@ -135,6 +139,7 @@ impl Origin {
                     .extend(self.records(["ns".to_owned()], &addresses, ttl));
             }
         }
+        // `Difference::add` compares sorted lists.
         built.records.sort_unstable();
         built
     }
@@ -225,9 +230,11 @@ impl Origin {
     fn addresses(&self, group: &[&Endpoint<'_>]) -> Vec<Data> {
         let has_ip = reachable_first(group, |it| Some(it.ips != [None, None]));
         if !has_ip.contains(&true) {
+            // The hosts are sorted, so every server picks the same one.
             let hosts = reachable_first(group, |it| it.host.map(alias));
             return hosts.into_iter().take(1).collect();
         }
+        // The record limit applies per type, so each family is limited separately.
         let family = |index: usize| reachable_first(group, |it| it.ips[index].map(address));
         let chosen = [0, 1].map(|index| self.limit(family(index), |(_, rdata)| rdata).0);
         chosen.concat()

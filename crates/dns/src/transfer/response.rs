@@ -51,6 +51,7 @@ impl Response {
     /// Encodes a message with one record, or an empty one with TC if that would exceed `max_bytes`.
     pub(super) fn single(mut self, record: Record, max_bytes: u16) -> Option<Vec<u8>> {
         let message = self.encode_unsigned(&mut std::iter::once(record).peekable())?;
+        // The signature is appended afterwards, so its size must be counted now.
         if message.len() + self.signer.as_ref().map_or(0, Signer::max_record_len)
             <= max_bytes.into()
         {

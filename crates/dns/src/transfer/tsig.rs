@@ -90,9 +90,11 @@ impl Signer {
             };
             tsig.mac = key.sign(&signed).ok()?;
         }
+        // The next message's MAC chains to this one.
         (self.previous, self.is_first) = (make_tsig_record(name, tsig), false);
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
+        // The algorithm name in a TSIG record must not be compressed (RFC 8945 §4.2).
         encoder.set_name_encoding(NameEncoding::Uncompressed);
         self.previous.emit(&mut encoder).ok()?;
         Some(bytes)

@@ -64,6 +64,7 @@ impl Freshness {
 
     /// Marks this server as a follower whose last contact with the leader was `ago`.
     pub fn set_last_contact(&self, ago: Duration) {
+        // The contact may predate `start`, which is why the stored time is signed.
         let then = self.now().saturating_sub(millis(ago.min(Self::MAX_AGE)));
         self.last_contact.store(then, Ordering::Relaxed);
     }

@@ -196,6 +196,7 @@ impl UpstreamResults {
             fresh,
             is_failover,
         } = name;
+        // During failover, one unresponsive datacenter must not use up the time of the next.
         let deadline = if is_failover {
             deadline.min(clock::now() + FAILOVER_TIMEOUT)
         } else {
@@ -204,6 +205,7 @@ impl UpstreamResults {
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
         // Prefetch the alternative spelling, which would otherwise cost a second round trip.
         let other = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
+        // The prefetch runs only as long as the main lookup, and never decides the result.
         let presence = tokio::select! {
             biased;
             presence = fetch(key.clone()) => presence,
@@ -212,6 +214,7 @@ impl UpstreamResults {
         let mut results = self.for_datacenter(&datacenter).clone();
         match presence {
             Some(presence) => results.names.push((key, presence)),
+            // Without that datacenter's leader, start over and settle for stale data.
             None if fresh => {
                 (results.leader, results.names) = (LeaderSync::Unreachable, Vec::new());
             }
@@ -250,6 +253,8 @@ impl Upstream {
                 Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TTL, deadline).await => {
                     results.has_datacenters = true;
                 }
+                // The list is unavailable, but a name from a search list can still be answered from
+                // the last known one.
                 Err(LookupMiss::Datacenters) => {
                     return attempt(&results).ok().flatten().ok_or(EdeCode::NotReady);
                 }
@@ -314,6 +319,7 @@ impl Upstream {
         } else {
             (&limiter.remote_permits, EdeCode::NoReachableAuthority)
         };
+        // Fail instead of waiting, because a waiting query would hold its slow path permit.
         let _permit = permits.try_acquire().map_err(|_| failure)?;
         let context = RequestContext {
             datacenter: Some(call.datacenter.clone()),
@@ -332,6 +338,7 @@ impl Upstream {
         request.source.ip = call.client.to_string().into();
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
+        // WAN addresses are used only if the instances are in another datacenter than this agent.
         let own = api
             .translates_wan_addresses()
             .then(|| api.datacenter().clone());
@@ -346,6 +353,7 @@ impl Upstream {
         );
         match timeout_at(deadline, result).await {
             Ok(Ok(instances)) => Ok(Some(instances)),
+            // The query does not exist, which means NXDOMAIN and not SERVFAIL.
             Ok(Err(MethodError::Query(_))) => Ok(None),
             Ok(Err(_)) | Err(_) => Err(failure),
         }
@@ -368,6 +376,7 @@ impl Upstream {
         fresh: bool,
         deadline: Instant,
     ) -> Result<Presence, EdeCode> {
+        // A server's catalog is complete, so only a client agent fetches names.
         let Self::Servers(views, ..) = self else {
             return Err(EdeCode::NoReachableAuthority);
         };

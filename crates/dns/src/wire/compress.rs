@@ -92,6 +92,8 @@ impl Message<'_> {
         }
         self.suffixes.zone = u16::try_from(zone_at).ok();
         let datacenter = &self.settings.datacenter_label;
+        // The label before the zone may be the datacenter; if so, generated names can point to it
+        // too.
         let datacenter_at = zone_label.checked_sub(1).map(at);
         self.suffixes.datacenter = datacenter_at
             .filter(|at| self.matches_at(*at, datacenter))
@@ -148,6 +150,7 @@ impl Message<'_> {
             }
             NameParts::Existing(span) => match self.pointer_to(span.offset) {
                 Some(pointer) => self.put(&pointer)?,
+                // Compression is off or the name is out of a pointer's reach, so repeat it.
                 None => self.copy_name(span.offset, span.length)?,
             },
             NameParts::Apex => self.write_zone_suffix()?,
@@ -197,6 +200,8 @@ impl Message<'_> {
             }
             UncompressedName::Below(ip, name) => {
                 self.write_hex_label(ip)?;
+                // `name` comes from the query, so the extra label can push it over the length
+                // limit.
                 if self.offset - offset + name.len() > MAX_NAME_BYTES {
                     return Err(WriteError::Unencodable);
                 }
@@ -219,6 +224,7 @@ impl Message<'_> {
     }
 
     fn write_uncompressed_suffix(&mut self) -> Result<(), WriteError> {
+        // This name is written in full, but later owner names may still point to its suffix.
         self.suffixes.datacenter = self.suffixes.datacenter.or(self.pointer_offset());
         self.put(&self.zone.name_suffix)
     }
@@ -291,6 +297,7 @@ fn uncompressed_length(wire: &[u8]) -> usize {
 }
 
 fn hexadecimal_v4(ip: Ipv4Addr) -> [u8; 9] {
+    // The first byte is the label's length; the others are overwritten.
     let mut label = [8; 9];
     let (_, digits) = label.split_at_mut(1);
     digits.copy_from_slice(&hexadecimal(ip.to_bits()));
@@ -313,6 +320,7 @@ fn hexadecimal(word: u32) -> [u8; 8] {
     nibbles = (nibbles | nibbles << 16) & 0x0000_ffff_0000_ffff;
     nibbles = (nibbles | nibbles << 8) & 0x00ff_00ff_00ff_00ff;
     nibbles = (nibbles | nibbles << 4) & 0x0f0f_0f0f_0f0f_0f0f;
+    // Adding 6 carries into bit 4 exactly for the nibbles above 9.
     let letters = ((nibbles + 0x0606_0606_0606_0606) >> 4) & 0x0101_0101_0101_0101;
     let to_letter = u64::from(b'a' - b'9' - 1);
     (nibbles + 0x3030_3030_3030_3030 + letters * to_letter).to_be_bytes()

@@ -50,6 +50,7 @@ impl Edns {
             rest = tail;
             if u16::from_be_bytes([code0, code1]) == OPTION_SUBNET {
                 let parsed = Subnet::parse(option)?;
+                // Later subnet options are validated but ignored.
                 self.subnet = self.subnet.or(Some(parsed));
             }
         }
@@ -87,6 +88,7 @@ impl Subnet {
     /// (RFC 7871 §7.1.1).
     fn parse(option: &[u8]) -> Option<Self> {
         let (&[family0, family1, prefix, _scope], address) = option.split_first_chunk()?;
+        // The family is 1 for IPv4 and 2 for IPv6. Family 0 is accepted only with an empty prefix.
         let bits = match u16::from_be_bytes([family0, family1]) {
             0 => 0,
             1 => 32,
@@ -114,6 +116,7 @@ impl Subnet {
     /// Returns the first address of the subnet, or `None` if the client withholds it.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         match self.data {
+            // A prefix length of 0 means that the client opts out (RFC 7871 §7.1.2).
             [_, _, 0, ..] => None,
             [_, 1, _, _, a, b, c, d, ..] => Some([a, b, c, d].into()),
             [_, _, _, _, bytes @ ..] => Some(bytes.into()),

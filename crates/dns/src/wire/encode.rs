@@ -134,6 +134,7 @@ impl Message<'_> {
             let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
             let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
             let [t0, t1] = rtype::SRV.to_be_bytes();
+            // Type, class IN, TTL, a length to be patched, priority 1, weight and port.
             message.put(&[
                 t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1,
             ])?;
@@ -155,6 +156,7 @@ impl Message<'_> {
     ) -> Result<NameSpan, WriteError> {
         self.write_record(section, |message| {
             message.write_name(owner)?;
+            // The length depends on compression, so it is patched once the name is written.
             message.put(&record_header(rtype, ttl, 0))?;
             let start = message.offset;
             let target = message.write_name(target)?;
@@ -277,6 +279,7 @@ impl Message<'_> {
             .put(&[c0, c1, l0, l1])
             .and_then(|()| self.put(head))
             .and_then(|()| self.put(tail));
+        // Roll back a partial option, which would make the OPT record malformed.
         if written.is_err() {
             self.offset = start;
         }

@@ -40,6 +40,7 @@ pub enum DomainError {
 pub(crate) fn wire_from_text(text: &str, max_bytes: usize) -> Result<Box<[u8]>, DomainError> {
     let mut wire = Vec::with_capacity(text.len() + 2);
     let labels = text.strip_suffix('.').unwrap_or(text);
+    // The root has no labels, but splitting an empty string would yield an empty one.
     for label in labels.split('.').filter(|_| !labels.is_empty()) {
         match u8::try_from(label.len()) {
             Ok(length) if (1..=MAX_LABEL_BYTES).contains(&label.len()) => wire.push(length),

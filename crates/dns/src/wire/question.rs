@@ -71,6 +71,7 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
         return Packet::OtherOpcode;
     }
     let [questions, answers, authority, additional] = header.counts;
+    // The limits leave space for one SOA, as in NOTIFY or IXFR, and for an OPT and a TSIG record.
     if questions != 1 || answers > 1 || authority > 1 || additional > 2 {
         salvage_edns(buffer, length, &header, edns);
         return Packet::Malformed;
@@ -83,6 +84,8 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
     }
     match read_question(buffer, length, name) {
         None => Packet::Malformed,
+        // The question was completed over bytes that were never received, so no record can follow
+        // it.
         Some(Query { end, .. }) if end > length && header.has_records() => Packet::Malformed,
         Some(question) => {
             let mut records = RecordReader::new(buffer, length, question.end, edns);
@@ -262,6 +265,7 @@ impl<'a, 'e> RecordReader<'a, 'e> {
                 if target >= segment_start || target < HEADER_BYTES {
                     return None;
                 }
+                // The name ends in the packet at its first pointer; the rest is only validated.
                 end = end.or(Some(at + 2));
                 at = target;
                 segment_start = target;

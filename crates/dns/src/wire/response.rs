@@ -131,6 +131,8 @@ pub(crate) fn encode(
     may_truncate: bool,
     settings: &Settings,
 ) -> Option<Vec<u8>> {
+    // `emit` needs TC clear to detect hickory's own truncation, so the flag is set on the bytes at
+    // the end.
     let mut is_truncated = mem::take(&mut message.metadata.truncation);
     let emit = |message: &Message| emit(message, max_bytes, settings);
     let mut bytes = emit(&message);
@@ -143,6 +145,8 @@ pub(crate) fn encode(
         }
         bytes = emit(&message);
     }
+    // Still too long, so required records must go: first the authority section, then answers from
+    // the end.
     if bytes.is_none() {
         message.authorities.clear();
         let all = mem::take(&mut message.answers);

@@ -9,6 +9,7 @@ impl Network {
     pub(crate) fn refutations(&self) -> u64 {
         let own = |member: &Member| {
             let incarnation = member.swim.find(&member.swim.own().name).map(|(.., i)| i);
+            // Incarnations start at 1, and in the simulator only a refutation raises them.
             u64::from(incarnation.expect("each knows itself")) - 1
         };
         self.members.iter().map(own).sum()
@@ -18,6 +19,7 @@ impl Network {
     pub(crate) fn check_converged(&self) -> Result<(), String> {
         let running = self.members.iter().filter(|member| member.running).count();
         self.check_each_view(|_, state, running| (state == SwimState::Alive) == running)?;
+        // The check above misses running members that a view does not contain at all.
         for member in self.members.iter().filter(|member| member.running) {
             let known = member
                 .swim

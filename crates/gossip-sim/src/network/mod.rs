@@ -290,6 +290,8 @@ impl Network {
     fn schedule_tick(&mut self, index: usize) {
         let member = &mut self.members[index];
         let due = member.swim.deadline().max(self.now);
+        // Events cannot be cancelled, so only an earlier tick is added. `tick` skips the superseded
+        // one.
         if member.next_tick.is_none_or(|wake| due < wake) {
             member.next_tick = Some(due);
             self.events.schedule(due, SimEvent::Tick(index));
@@ -339,6 +341,7 @@ impl Network {
 
     fn resume(&mut self, index: usize) {
         let member = &mut self.members[index];
+        // A restart has ended the pause, or a later pause has extended it.
         if member.paused_until.is_none_or(|until| until > self.now) {
             return;
         }
@@ -380,6 +383,7 @@ impl Network {
 
     fn try_join(&mut self, joiner: usize, contact: usize) {
         if self.is_running(joiner) && self.members[joiner].joining == Some(contact) {
+            // Schedule the retry first. It does nothing once the join has succeeded.
             self.events.schedule(
                 self.now + Duration::from_secs(2),
                 SimEvent::Join(joiner, contact),
@@ -446,6 +450,7 @@ impl Network {
         for &address in lost {
             let index = index_of(address);
             self.last_declared_dead.insert(index, self.now);
+            // A death is not false if a partition touches either side.
             let cut = (self.partitions.iter())
                 .any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&observer));
             if self.is_awake(index) && !cut {
@@ -497,6 +502,7 @@ impl Network {
             length,
             SimEvent::PushPullResponse(to, from, response),
         );
+        // Merge after writing the response, as the real driver does.
         self.merge(from, to, bytes);
     }
 
@@ -519,6 +525,7 @@ impl Network {
         if self.is_lost(from, to) || self.partitions.contains(&(to, from)) {
             return;
         }
+        // A second delay stands for the TCP handshake.
         let at = self.now + self.delay() + self.delay();
         self.events.schedule(at, event);
     }

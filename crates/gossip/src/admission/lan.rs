@@ -79,6 +79,7 @@ impl Admission for LanAdmission {
         for candidate in candidates {
             self.check_node(candidate)?;
             let id = tag_value(candidate.tags, "id");
+            // Plain serf agents have no ID, and a dead or left node no longer holds one.
             if id.is_empty() || !candidate.is_present() {
                 continue;
             }
@@ -88,6 +89,7 @@ impl Admission for LanAdmission {
                 return reject(candidate.name, &reason);
             }
             let build = Build::find(tag_value(candidate.tags, "build"));
+            // Only agents whose IDs are known to be unique can claim one.
             if build.is_some_and(|build| build >= IDS_UNIQUE_SINCE) {
                 names_by_id.insert(id.to_ascii_lowercase(), candidate.name);
             }
@@ -108,9 +110,12 @@ impl Admission for LanAdmission {
             );
         }
         let datacenter = tag_value(tags, "dc");
+        // Plain serf agents have no Consul role, and their `dc` tag, if any, may mean something
+        // else.
         if Role::from_tags(tags) != Role::Unknown && datacenter != self.datacenter {
             return reject(name, &format!("part of wrong datacenter '{datacenter}'"));
         }
+        // Network segments are a Consul Enterprise feature, so only the default one exists here.
         match tag_value(tags, "segment") {
             "" => self.check_implementation(candidate),
             segment => reject(
@@ -135,6 +140,7 @@ impl Admission for LanAdmission {
                 holders.entry(id).or_default().push(index);
             }
         }
+        // Either holder of a shared ID may be the stopped one, so all of them are pinged.
         let duplicated = holders.into_values().filter(|indexes| indexes.len() > 1);
         blockers.extend(duplicated.flatten());
         blockers.into_iter().collect()

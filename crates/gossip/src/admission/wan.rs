@@ -43,6 +43,7 @@ impl WanAdmission {
     /// server is the one that `joins`.
     fn is_from_duplicate_datacenter(&self, candidate: &Candidate<'_>, joins: bool) -> bool {
         let server = parse_server(candidate).filter(|it| it.datacenter == self.datacenter);
+        // Until the filter is installed, no server counts as belonging to another cluster.
         let is_outside = self.is_outside.get();
         server.zip(is_outside).is_some_and(|(server, is_outside)| {
             candidate.is_present() && (joins || !server.is_herald()) && is_outside(server.node())

@@ -51,6 +51,7 @@ impl Backlog {
             return false;
         }
         let mut bytes = self.spare.pop().unwrap_or_default();
+        // The message borrows from the receive buffer, which the next packet overwrites.
         message.encode(&mut bytes);
         stack.push(QueuedMessage { from, bytes });
         true

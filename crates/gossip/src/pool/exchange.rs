@@ -25,6 +25,7 @@ pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), 
     let content = local_state(shared, false, false).await?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let mut remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+    // A member that has just stopped is still listed as alive, and must not block the join.
     let unresponsive = unresponsive_blockers(shared, &remote.nodes).await;
     remote.mark_dead(&unresponsive);
     let tags = decode_tags(&remote.nodes);
@@ -48,6 +49,7 @@ pub(super) async fn push_pull(
     let content = local_state(shared, join, true).await?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+    // Admission checks the pool as a whole only on a join, so a periodic push/pull needs no pings.
     let unresponsive = if join {
         unresponsive_blockers(shared, &remote.nodes).await
     } else {
@@ -69,6 +71,7 @@ pub(super) async fn push_pull(
 /// are open.
 pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
     let (StreamRequest::Ping { to, .. } | StreamRequest::PushPull { to, .. }) = request;
+    // The address was learned from peers, so it may be outside the allowed networks.
     if !is_allowed(&shared.allowed_networks, to.ip()) {
         return;
     }
@@ -85,6 +88,8 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
                 sequence,
                 deadline,
             } => {
+                // The deadline is in protocol time, and part of it may have passed before this task
+                // runs.
                 let limit = deadline.saturating_sub(task_shared.now());
                 if let Some(input) = ping(&task_shared, to, &node, sequence, limit).await {
                     task_shared.feed(Input::Swim(input)).await;

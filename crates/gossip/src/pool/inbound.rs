@@ -37,6 +37,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
                 continue;
             }
         };
+        // Check the network first, so that outsiders cannot use up the stream permits.
         if !is_allowed(&shared.allowed_networks, from.ip()) {
             shared.metrics.record_stream(StreamOutcome::Network);
             continue;
@@ -47,6 +48,8 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
         };
         let task_shared = Arc::clone(&shared);
         shared.spawn(async move {
+            // The timeout covers the whole exchange, so that a slow peer cannot hold its permit for
+            // long.
             let served = timeout(
                 task_shared.stream_timeout,
                 serve(&task_shared, stream, from),
@@ -59,14 +62,17 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
 }
 
 async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> StreamOutcome {
+    // This only reduces latency, so a failure is harmless.
     let _ = stream.set_nodelay(true);
     let content = match shared.streams.read(&mut stream).await {
         Ok(content) => content,
+        // The connection is broken, so an error message could not be delivered.
         Err(StreamError::Io(_)) => return StreamOutcome::Failed,
         Err(error) => return reject(shared, stream, from, &error.to_string()).await,
     };
     let response = match StreamMessage::decode(&content) {
         Ok(StreamMessage::PushPull(remote)) => {
+            // Ping here, in the stream's task, because the driver must never wait for the network.
             let unresponsive = if remote.join {
                 unresponsive_blockers(shared, &remote.nodes).await
             } else {
@@ -86,6 +92,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
                 None => return StreamOutcome::Failed,
             }
         }
+        // The name is optional in memberlist's pings.
         Ok(StreamMessage::Ping(ping)) if ping.node.is_empty() || *ping.node == *shared.name => {
             let ack = Ack {
                 sequence: ping.sequence,

@@ -57,6 +57,7 @@ pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bo
     // The semaphore is never closed, so the result can be ignored.
     let _permit = shared.join_permits.acquire().await;
     for target in targets {
+        // Strip the optional `NODE/` prefix.
         let host = target
             .rsplit_once('/')
             .map_or(target.as_str(), |(_, host)| host);
@@ -69,6 +70,7 @@ pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bo
                 continue;
             }
         };
+        // Try every address, not just the first: one DNS name often stands for all servers.
         for address in addresses {
             match join_one(shared, address, ignore_old).await {
                 Ok(()) => outcome.reached += 1,
@@ -95,8 +97,10 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     let saved = saved_state.members.into_iter();
     let failed = saved.filter(|(name, _)| !saved_state.alive.contains_key(name.as_str()));
     let failed: Vec<(Name, _)> = failed.map(|(name, it)| (name.into(), it.address)).collect();
+    // Try the members that were alive first, since they are the most likely to respond.
     for (name, address) in saved_state.alive.into_iter().chain(failed) {
         let is_failed = |it: &Member| *it.name == *name && it.status == MemberStatus::Failed;
+        // An earlier join may have brought this WAN member back already.
         let is_wanted = shared.scope == Scope::Lan || shared.members.load().iter().any(is_failed);
         if name == shared.name || !is_wanted {
             continue;
@@ -123,8 +127,8 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
 /// Retries joining `targets` until at least one is reached, and returns how many were.
 ///
 /// `interval` is the delay between attempts. It is capped at about a second if a target was too
-/// busy to respond, as when many agents start together. An `max_attempts` of 0 retries forever.
-/// Each failed attempt is logged; reporting the final result is up to the caller.
+/// busy to respond, as when many agents start together. A `max_attempts` of 0 retries forever. Each
+/// failed attempt is logged; reporting the final result is up to the caller.
 ///
 /// # Errors
 /// No target was reached in `max_attempts` attempts.
@@ -137,6 +141,8 @@ pub async fn retry_join(
     let scope = pool.shared.scope.as_str();
     let mut attempts: u32 = 0;
     loop {
+        // Skip user events from before the join, so that they are not delivered as if they were
+        // new.
         let outcome = pool.join(targets, true).await;
         if outcome.reached > 0 {
             return Ok(outcome.reached);

@@ -109,6 +109,7 @@ async fn perform(
     };
     if let Some(file) = file.cloned() {
         let to_save = Arc::clone(&next);
+        // Saving syncs to disk, so it runs on a blocking thread.
         let saved = tokio::task::spawn_blocking(move || to_save.save(&file)).await;
         let saved = saved.map_err(|_| "the agent is stopping".to_owned());
         if let Err(message) = saved.and_then(|saved| saved.map_err(|error| error.to_string())) {

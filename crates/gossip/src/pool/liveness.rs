@@ -72,6 +72,7 @@ async fn name_if_unresponsive(
     if !is_allowed(&shared.allowed_networks, address.ip()) {
         return None;
     }
+    // Without a free permit there is no ping, and the node counts as alive.
     let _permit = shared.outbound_permits.try_acquire().ok()?;
     (!responds_to_ping(shared, &name, address).await).then_some(name)
 }
@@ -91,6 +92,7 @@ fn candidate<'a>(node: &PushPullNode<'a>, tags: &'a Tags, port: u16) -> Option<C
         name: node.name,
         address,
         tags,
+        // Skip a node whose state is unknown to this version.
         state: SwimState::from_repr(node.state)?,
     })
 }

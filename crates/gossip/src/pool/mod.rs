@@ -101,6 +101,7 @@ impl Pool {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
+        // Open the snapshot before the driver starts, so that a failure leaves no task running.
         let store = config.snapshot.as_ref().map(|path| {
             SnapshotFile::open(path, config.rejoin_after_leave).map_err(|source| StartError::File {
                 path: path.display().to_string(),
@@ -186,6 +187,7 @@ impl Pool {
         };
         Ok(match self.apply(input).await? {
             Outcome::EventFired(time) => time,
+            // `FireEvent` never has these outcomes.
             Outcome::Done | Outcome::QuerySent(_) => 0,
         })
     }

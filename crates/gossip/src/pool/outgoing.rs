@@ -43,6 +43,8 @@ pub(super) async fn ping(
     });
     let pinged = timeout(limit, async {
         let stream = match dial(to, limit).await {
+            // A refusal shows that the host is up but the agent is gone, which the fast prober acts
+            // on.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 return Some(Input::StreamRefused { sequence });
             }
@@ -85,6 +87,8 @@ async fn send_and_receive(
     let to_failure = |error: StreamError| {
         let reason = format!("stream with {to}: {error}");
         match error {
+            // An agent at its stream limit just closes the connection. `retry_join` retries that
+            // sooner.
             StreamError::Io(_) => JoinFailure::Closed(reason),
             _ => JoinFailure::Join(reason),
         }

@@ -58,6 +58,7 @@ impl RecentEvents {
         while self.slots.front().is_some_and(|slot| slot.time < oldest) {
             self.drop_oldest();
         }
+        // Duplicates this old can no longer be detected, so dropping them is the only safe choice.
         if time < self.min_time || time < oldest {
             return false;
         }
@@ -76,6 +77,8 @@ impl RecentEvents {
         let known = |(known, seen_payload): &(Box<str>, Box<[u8]>)| {
             known.as_ref() == name && seen_payload.as_ref() == payload
         };
+        // Different members can fire events at the same Lamport time, so compare name and payload
+        // too.
         if slot.events.len() >= MAX_EVENTS_PER_SLOT || slot.events.iter().any(known) {
             return false;
         }

@@ -46,12 +46,14 @@ impl IntentBuffer {
         now: Time,
         members: usize,
     ) -> bool {
+        // Gossip repeats and reorders intents, so only a strictly newer one counts.
         if let Some((known_time, kind, _)) = self.newest.get(node)
             && (time, intent) <= (*known_time, *kind)
         {
             return false;
         }
         self.remove(node);
+        // The capacity shrinks with the pool, so more than one entry may have to go.
         while self.newest.len() >= capacity(members) {
             self.drop_oldest();
         }

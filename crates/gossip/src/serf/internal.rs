@@ -87,6 +87,7 @@ pub(super) fn conflict_response(record: Option<&MemberRecord>) -> Vec<u8> {
     };
     let [protocol_min, max_protocol, protocol_current, delegate @ ..] = record.versions.0;
     let [delegate_min, max_delegate, delegate_current] = delegate;
+    // These are the fields of serf's `Member`, sorted by name as in its encoding.
     writer.map(11);
     writer.key("Addr").ip(record.address.ip());
     writer.key("DelegateCur").unsigned(delegate_current);
@@ -143,6 +144,7 @@ impl KeyResponse {
     pub(super) fn encode_within(mut self, max_bytes: usize) -> Vec<u8> {
         let keys = self.keys.len();
         let mut payload = self.encode();
+        // The message counts towards the size too, so encode again after each removal.
         while payload.len() > max_bytes && self.keys.pop().is_some() {
             let shown = self.keys.len();
             self.message =

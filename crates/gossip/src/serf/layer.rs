@@ -196,10 +196,13 @@ impl SerfLayer {
 
     /// Trims the broadcast queues and emits snapshot records for the clocks that advanced.
     pub(super) fn finish_input(&mut self, actions: &mut Actions) {
+        // As in serf, the queues grow with the pool: a mass join or leave needs an intent per
+        // member.
         let depth = (self.members.len() * 2).max(self.config.min_queue_depth);
         self.intent_queue.prune(depth);
         self.event_queue.prune(depth);
         self.query_queue.prune(depth);
+        // The clock holds the next time to use, while the snapshot stores the last one used.
         let times = [
             self.clock.time().saturating_sub(1),
             self.newest_event,
@@ -284,12 +287,14 @@ impl SerfLayer {
 
     /// Runs the remaining steps of the leave that are due.
     pub(super) fn advance_departure(&mut self, now: Time, actions: &mut Actions) {
+        // The departure may never use up its retransmits, so continue once it has timed out.
         if matches!(self.leave, LeaveState::Departing(until) if until <= now) {
             self.on_departure_sent(now);
         }
         if matches!(self.leave, LeaveState::Propagating(until) if until <= now) {
             self.leave = LeaveState::Done;
             let own = self.name.clone();
+            // `on_died` ignores this node, so record its own leave here.
             if self.members.mark_dead(&own, now).is_some() {
                 self.notify(MemberChange::Left, &own, actions);
             }
@@ -317,6 +322,7 @@ impl Delegate for SerfLayer {
             return Ok(());
         }
         let decoded;
+        // Most alive messages repeat known tags, which need not be decoded again.
         let tags = if let Some(known) = self.members.known_tags(node) {
             known
         } else {
@@ -388,6 +394,7 @@ impl Delegate for SerfLayer {
     }
 
     fn piggyback(&mut self, room: &mut PacketBudget<'_>, max_transmits: u32) {
+        // Serf's order of priority: intents get the space first, and events get what is left.
         for queue in [
             &mut self.intent_queue,
             &mut self.query_queue,

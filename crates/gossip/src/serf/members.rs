@@ -26,7 +26,7 @@ pub(super) struct MemberRecord {
     pub(super) status_time: LamportTime,
     /// When the member failed or left.
     pub(super) gone_at: Time,
-    /// How long the member had already been failed at `gone`, which cannot predate this agent's
+    /// How long the member had already been failed at `gone_at`, which cannot predate this agent's
     /// start.
     pub(super) failed_before: Duration,
 }
@@ -67,6 +67,7 @@ impl MemberRecord {
 
     /// Applies a leave intent with the Lamport time `time`.
     pub(super) fn leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
+        // The same intent arrives many times, and must not be rebroadcast again.
         if time == self.status_time {
             return LeaveEffect::Stale;
         }
@@ -82,10 +83,13 @@ impl MemberRecord {
         }
         self.status_time = time;
         match self.status {
+            // The member becomes left only once SWIM reports it as gone.
             MemberStatus::Alive => {
                 self.status = MemberStatus::Leaving;
                 LeaveEffect::Leaving
             }
+            // A leave intent for a failed member is a forced leave, or was overtaken by the
+            // failure.
             MemberStatus::Failed => {
                 self.status = MemberStatus::Left;
                 self.gone_at = now;
@@ -103,6 +107,7 @@ impl MemberRecord {
             return false;
         }
         self.status_time = time;
+        // A join intent only cancels a leave. A failed or left member must be revived by SWIM.
         if self.status == MemberStatus::Leaving {
             self.status = MemberStatus::Alive;
         }
@@ -208,6 +213,7 @@ impl Members {
         let record = self.records.get_mut(name)?;
         let previous = record.status;
         let result = change(record);
+        // The status time is not published, so only a new status counts as a change.
         self.version += u64::from(record.status != previous);
         Some(result)
     }
@@ -269,6 +275,7 @@ impl Members {
         self.version += 1;
         record.versions = node.versions;
         if !same_meta {
+            // The ID is one of the tags, so release it before they are replaced.
             release_id(&mut self.ids, record);
             record.tags = meta::decode(&node.meta).unwrap_or_default().into();
             record.meta = node.meta.clone();
@@ -346,6 +353,7 @@ impl Members {
 /// Removes the member's entry from the node ID index.
 fn release_id(ids: &mut HashMap<String, Name>, record: &MemberRecord) {
     if let Some(id) = record.id()
+        // Another member may have taken over the ID in the meantime.
         && ids.get(id) == Some(&record.name)
     {
         ids.remove(id);

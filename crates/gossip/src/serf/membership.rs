@@ -44,6 +44,8 @@ impl SerfLayer {
                 None => {}
             }
         }
+        // A live member with the same ID may be this node under its former name, so SWIM checks on
+        // it.
         self.to_challenge
             .extend(self.members.register_id(&node.name));
         self.notify(MemberChange::Joined, &node.name, actions);
@@ -75,6 +77,7 @@ impl SerfLayer {
             return;
         }
         self.notify(MemberChange::Updated, &node.name, actions);
+        // The snapshot records only addresses, and only those of peers.
         if before != Some(node.address) && node.name != self.name {
             self.persist(
                 SnapshotRecord::Alive(node.name.clone(), node.address),
@@ -93,6 +96,7 @@ impl SerfLayer {
         if !self.clock.witness(leave.time) {
             return false;
         }
+        // The node's alive message may still be on its way, so buffer the intent.
         let Some(record) = self.members.get(leave.node) else {
             let members = self.members.len();
             let intents = &mut self.intents;
@@ -110,6 +114,7 @@ impl SerfLayer {
         }
         let effect = self.members.leave(leave.node, leave.time, now);
         self.notify_if_left(leave.node, effect, actions);
+        // This node never removes itself from its own member list.
         if leave.prune && !own && effect != LeaveEffect::Stale {
             self.prune(now, leave.node, actions);
         }
@@ -162,6 +167,7 @@ impl SerfLayer {
         }
         self.renew_join(state.time, times.get(&*self.name).copied());
         for (name, time) in times {
+            // The peer may list members that this node never saw or has already reaped.
             if is_valid_name(name) && self.members.get(name).is_none() {
                 self.former.insert(name, MAX_FORMER_MEMBERS);
             }
@@ -170,6 +176,7 @@ impl SerfLayer {
                 self.on_join_intent(now, join);
             }
         }
+        // Raise the minimum time first, so that the events below are skipped.
         if join && self.ignore_old {
             self.events.ignore_before(state.event_time);
         }
@@ -194,6 +201,7 @@ impl SerfLayer {
             return;
         };
         if record.name == self.name {
+            // Add one, because peers that learn of a leave by push/pull do so too.
             if time.saturating_add(1) >= record.status_time && self.leave == LeaveState::NotLeaving
             {
                 self.witness_own_leave(time);
@@ -270,6 +278,8 @@ impl SerfLayer {
         }
         let time = self.clock.increment();
         let leave = message::Leave { time, node, prune };
+        // Apply it locally as if it had been received, which also refutes a forced leave of this
+        // node.
         if self.on_leave_intent(now, leave, actions) {
             self.broadcast_intent(None, &Message::Leave(leave));
         }
@@ -285,6 +295,7 @@ impl SerfLayer {
             .filter(|record| {
                 let gone = now.saturating_sub(record.gone_at);
                 match record.status {
+                    // A node's `rc_tm` tag can shorten the timeout, but not extend it.
                     MemberStatus::Failed => {
                         gone.saturating_add(record.failed_before)
                             > meta::reconnect_timeout(&record.tags)
@@ -315,6 +326,7 @@ impl SerfLayer {
         if self.random.random_range(0..alive) >= failed {
             return;
         }
+        // A push/pull shows the member that it is considered dead, so that it can refute that.
         for (_, to) in self.sample_members(1, |record| record.status == MemberStatus::Failed) {
             actions
                 .requests
@@ -333,6 +345,7 @@ impl SerfLayer {
         let name = &record.name;
         self.former.insert(name, MAX_FORMER_MEMBERS);
         self.vivaldi.forget(name);
+        // SWIM must forget it too, or a return would not be reported as a join.
         self.to_forget.push(name.clone());
         self.persist(SnapshotRecord::NotAlive(name.clone()), actions);
         let notice = Notice::Member(MemberChange::Reaped, record.to_member());
@@ -343,6 +356,7 @@ impl SerfLayer {
         let Some(record) = self.members.get(name) else {
             return;
         };
+        // The member may still be running. Give it time to finish leaving, or to refute the leave.
         if record.status == MemberStatus::Leaving {
             let wait = self.config.broadcast_timeout + self.config.leave_propagate_delay;
             let name = record.name.clone();
@@ -370,6 +384,8 @@ impl SerfLayer {
         let gone = |status| matches!(status, MemberStatus::Failed | MemberStatus::Left);
         let mut others =
             (self.members.iter()).filter(|record| record.name != self.name && !gone(record.status));
+        // With nobody to send it to, the intent would stay queued and delay a leave until its
+        // timeout.
         if others.next().is_some() {
             let packet = intent.to_packet();
             self.intent_queue.push(key, packet.into());

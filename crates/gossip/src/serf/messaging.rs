@@ -91,6 +91,7 @@ impl SerfLayer {
     ) -> Result<LamportTime, SerfError> {
         self.ensure_not_leaving()?;
         let limit = self.config.max_event_bytes;
+        // Serf checks the size both before and after encoding, with a different message for each.
         if name.len() + payload.len() > limit {
             return Err(SerfError::EventTooLarge("before"));
         }
@@ -106,6 +107,7 @@ impl SerfLayer {
         if packet.len() - 1 > limit {
             return Err(SerfError::EventTooLarge("after"));
         }
+        // Handling the event also advances the clock, and marks it as seen for when peers echo it.
         self.on_user_event(event, actions);
         if packet.len() <= self.max_broadcast_bytes {
             self.event_queue.push(None, packet.into());
@@ -175,6 +177,8 @@ impl SerfLayer {
             return false;
         }
         self.newest_query = self.newest_query.max(query.time);
+        // A query that is filtered out still counts as new, so that it reaches the nodes it is
+        // meant for.
         let asked = (self.members.get(&self.name))
             .is_some_and(|own| query::filters_match(&query.filters, &self.name, &own.tags));
         if asked {
@@ -190,6 +194,7 @@ impl SerfLayer {
         query: &message::Query<'_>,
         actions: &mut Actions,
     ) {
+        // The timeout comes from the network, so bound it.
         let timeout = Duration::from_nanos(query.timeout_nanoseconds).min(MAX_TIMEOUT);
         let origin = QueryOrigin {
             address: (query.source != self.name.as_ref()).then_some(query.address),
@@ -201,6 +206,7 @@ impl SerfLayer {
             self.send_response(now, &origin, id, None, actions);
         }
         match query.name {
+            // The acknowledgement above is the whole response.
             PING => {}
             CONFLICT => {
                 // Do not respond about this node's own name: both claimants would name themselves.
@@ -211,6 +217,7 @@ impl SerfLayer {
                 }
             }
             name => match internal::key_operation(name, query.payload) {
+                // The keyring is outside the protocol, so the response arrives later as an input.
                 Ok(Some(operation)) => {
                     actions.notices.push(Notice::KeyRequest {
                         sender: origin.name.clone(),
@@ -219,6 +226,7 @@ impl SerfLayer {
                     });
                     self.inbound_queries.push(id, origin);
                 }
+                // herald has no handlers for application queries.
                 Ok(None) => {}
                 Err(cause) => tracing::trace!(query = name, "ignoring malformed query: {cause}"),
             },
@@ -258,6 +266,7 @@ impl SerfLayer {
             tracing::warn!("answer to a query has {bytes} bytes, at most {limit} are sent");
             return;
         }
+        // This node sent the query, so its response skips the network.
         let Some(to) = origin.address else {
             let own = self.name.clone();
             return self.deliver(now, query, &own, payload, actions);
@@ -282,6 +291,7 @@ impl SerfLayer {
         bytes: &[u8],
         actions: &mut Actions,
     ) {
+        // Each relay multiplies the traffic that one query causes, so cap the requested factor.
         let factor = usize::from(origin.relay_factor).min(MAX_RELAYS);
         if factor == 0 || self.members.len() < factor + 1 {
             return;
@@ -340,6 +350,7 @@ impl SerfLayer {
         payload: Option<&[u8]>,
         actions: &mut Actions,
     ) {
+        // Sender names are not verified, so bound how many are remembered.
         let max_names = capacity(self.members.len());
         let first =
             self.outbound_queries

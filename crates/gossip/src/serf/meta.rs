@@ -67,6 +67,7 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
         total = total.checked_add(part)?;
         rest = next;
     }
+    // A zero timeout means that none was requested.
     (!total.is_zero()).then_some(total)
 }
 

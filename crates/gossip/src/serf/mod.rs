@@ -111,6 +111,8 @@ impl Serf {
         actions: &mut Actions,
     ) -> Result<Outcome, SerfError> {
         let outcome = self.dispatch(now, input, actions);
+        // Any input can complete a step of a leave, for example by sending the last copy of the
+        // intent.
         self.advance_leave(now, actions);
         // The layer runs as SWIM's delegate and cannot call back into it, so it queues these calls.
         while let Some(name) = self.layer.to_forget.pop() {
@@ -158,6 +160,8 @@ impl Serf {
                 self.layer
                     .respond_to_key_query(now, query, response, actions);
             }
+            // Another node now holds this name, and an announced leave would mark that node as
+            // left.
             Input::Leave if self.swim.is_displaced() => self.layer.leave_silently(actions)?,
             Input::Leave => self.layer.start_leave(now, actions)?,
             Input::ForceLeave { node, prune } => {
@@ -185,6 +189,8 @@ impl Serf {
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
         let join = remote.join;
+        // SWIM does not pass this option to its delegate, so it is set for the duration of this
+        // merge.
         self.layer.ignore_old = ignore_old;
         let merged = self.handle_swim(now, swim::Input::PushPull { from, remote }, actions);
         self.layer.ignore_old = false;
@@ -201,6 +207,7 @@ impl Serf {
         self.layer.ensure_not_leaving()?;
         let meta = encode_tags(tags)?;
         self.handle_swim(now, swim::Input::Update { meta }, actions)?;
+        // SWIM reports no event for this node's own update, so notify the layer directly.
         self.layer.on_updated(self.swim.own(), actions);
         Ok(())
     }

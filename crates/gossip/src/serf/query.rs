@@ -52,6 +52,7 @@ impl RecentQueries {
         while self.slots.front().is_some_and(|slot| slot.0 < oldest) {
             self.slots.pop_front();
         }
+        // Duplicates this old can no longer be detected, so they are dropped.
         if query.time < self.min_time || query.time < oldest {
             return false;
         }
@@ -93,6 +94,8 @@ fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> 
             if expression.len() > MAX_EXPRESSION_BYTES {
                 return Err(MessageError::Field("expression of a filter"));
             }
+            // As in Go, a missing tag reads as an empty string, which the expression may still
+            // match.
             let value = tags.get(tag).map_or("", String::as_str);
             // Matching is linear in the value's length, and the compiled size is bounded.
             let expression = Pattern::with_limit(expression, MAX_COMPILED_BYTES)
@@ -185,6 +188,7 @@ impl OutboundQueries {
         let Some(pending) = self.0.get_mut(&query) else {
             return false;
         };
+        // A node may send one acknowledgement and one response, and relays duplicate both.
         let names = if acknowledgement {
             &mut pending.acknowledged
         } else {

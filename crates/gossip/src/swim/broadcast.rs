@@ -73,6 +73,8 @@ impl BroadcastQueue {
             let Some((&priority, _)) = self.by_priority.range(from..).next() else {
                 break;
             };
+            // The entry has a higher transmit count and is too long. Search again within that
+            // count.
             if priority.1.0 > max_len {
                 from = (priority.0, Reverse(max_len), Reverse(u64::MAX));
                 continue;
@@ -81,6 +83,7 @@ impl BroadcastQueue {
             let Some(broadcast) = self.by_priority.remove(&priority) else {
                 break;
             };
+            // This cannot fail: the length was checked above.
             budget.try_push(&broadcast.message);
             packed.push((priority, broadcast));
         }

@@ -193,6 +193,7 @@ impl Swim {
         let Some(due) = self.fast_prober.next_beat.filter(|due| *due <= step.now) else {
             return;
         };
+        // Take the rounds out, because advancing one needs all of `self`.
         let mut running = std::mem::take(&mut self.fast_prober.running);
         if step.now > due + self.beat_interval() * STARVED_BEATS {
             // Restart the rounds: acks may still be in the socket, or the whole host may have been
@@ -209,6 +210,7 @@ impl Swim {
         let next = step.now + self.beat_interval();
         let prober = &mut self.fast_prober;
         let is_idle = running.is_empty() && prober.queued.is_empty() && prober.watched.is_empty();
+        // An idle prober has no timer. New work sets it again.
         prober.next_beat = (!is_idle).then_some(next);
         prober.running = running;
         prober.beats = prober.beats.wrapping_add(1);
@@ -225,6 +227,7 @@ impl Swim {
         let prober = &mut self.fast_prober;
         let mut all = prober.running.iter_mut().chain(&mut prober.queued);
         if let Some(round) = all.find(|it| *it.target.name == *name) {
+            // A closed connection makes a refused stream conclusive for the existing round too.
             round.disconnected |= disconnected;
             return;
         }
@@ -248,6 +251,7 @@ impl Swim {
     fn advance_round(&mut self, step: &mut StepContext<'_>, round: &mut ProbeRound) -> bool {
         let beat = round.beat;
         round.beat += 1;
+        // SWIM has declared the node dead in the meantime, so a result would add nothing.
         let Some((slot, address)) = self.locate(&round.target) else {
             return false;
         };
@@ -262,6 +266,8 @@ impl Swim {
             self.ping_by_stream(step, &round.target, 1);
         }
         if STREAM_BEATS.contains(&beat) {
+            // An ack after the decision would be useless, so the stream's deadline is the deciding
+            // beat.
             self.ping_by_stream(step, &round.target, DECISION_BEAT - beat);
         }
         if beat == *HELPER_BEATS.start() {
@@ -282,11 +288,14 @@ impl Swim {
 
     fn choose_helpers(&mut self, now: Time, target: Slot) -> Vec<Helper> {
         let mut slots = self.other_probers(target);
+        // A single server has no other prober to ask, but still needs nacks to show that it is not
+        // partitioned.
         if self.fast_prober.probers.len() == 1 {
             self.choose_alive(now, FALLBACK_HELPERS, Some(target));
             slots.clone_from(&self.buffers.chosen);
         }
         let records = slots.into_iter().filter_map(|slot| self.members.get(slot));
+        // A nack does not name its sender, so each helper gets its own sequence number.
         let helpers = records.map(|record| Helper {
             address: record.node.address,
             sequence: self.probes.next_sequence(),
@@ -302,6 +311,7 @@ impl Swim {
         prober.watched.retain(|target| new.remove(&target.name));
         for name in names.into_iter().filter(|name| new.contains(name)) {
             let sequence = self.probes.next_sequence();
+            // Newly watched nodes go first, so that they are pinged on the next beat.
             prober.watched.push_front(Target { name, sequence });
             prober.next_beat.get_or_insert(now);
         }
@@ -311,6 +321,7 @@ impl Swim {
     fn ping_watched(&mut self, step: &mut StepContext<'_>) {
         let watched = &mut self.fast_prober.watched;
         let batch: Vec<_> = watched.iter().take(WATCHED_PER_BEAT).cloned().collect();
+        // Rotate, so that silent nodes do not starve the rest of the list.
         watched.rotate_left(batch.len());
         let beats = self.fast_prober.beats;
         for target in &batch {

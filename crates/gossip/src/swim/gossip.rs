@@ -61,11 +61,15 @@ impl Swim {
 
     /// Runs a gossip round: sends the pending broadcasts to a few randomly selected nodes.
     pub(super) fn gossip(&mut self, step: &mut StepContext<'_>) {
+        // The last peer is gone, so the departure might never use up its retransmits.
         if self.leaving == LeavePhase::Broadcasting && !self.members.has_live_peers() {
             self.finish_leave_if(step, true);
         }
+        // Recently dead nodes are included, so that they hear of it and can refute.
         self.choose(step.now, self.config.gossip_nodes, |_, _| true);
         for index in 0..self.buffers.chosen.len() {
+            // Each packet counts as a transmit, so the broadcasts are selected again for every
+            // recipient.
             self.collect_broadcasts(step, 0);
             if self.buffers.lengths.is_empty() {
                 return;
@@ -120,10 +124,12 @@ impl Swim {
         );
         let own = &self.members.own().node.name;
         let mut own_finished = false;
+        // SWIM's own messages get the space first, and the layer above gets the rest.
         self.queue.fill(&mut budget, max_transmits, |key| {
             own_finished |= key == Some(own);
         });
         step.delegate.piggyback(&mut budget, max_transmits);
+        // While leaving, the broadcast under this node's name is its departure.
         self.finish_leave_if(step, own_finished);
     }
 

@@ -164,6 +164,7 @@ impl NodeTable {
         self.gone.insert((now, slot));
         self.ring.push(slot);
         let last = self.ring.len() - 1;
+        // Appending alone would make every member probe the new node at about the same time.
         self.swap_in_ring(random.random_range(0..=last), last);
         slot
     }
@@ -210,6 +211,7 @@ impl NodeTable {
             record.changed_at = now;
         }
         let after = (record.changed_at, slot);
+        // The local node is never a gossip target and is never evicted.
         if slot == LOCAL_SLOT {
             return;
         }
@@ -217,6 +219,7 @@ impl NodeTable {
         if matches!(state, SwimState::Dead | SwimState::Left) {
             self.gone.insert(after);
         }
+        // A dead node stays a gossip target, so that it can refute. A node that left will not.
         match state {
             SwimState::Left => self.remove_from_targets(slot),
             _ => self.add_to_targets(slot),
@@ -240,6 +243,7 @@ impl NodeTable {
         let before = suspicion.deadline();
         let is_counted = suspicion.confirm(from);
         let after = suspicion.deadline();
+        // A confirmation moves the deadline, which is the sort key.
         self.suspicions.remove(&(before, slot));
         self.suspicions.insert((after, slot));
         Some(is_counted)
@@ -283,6 +287,7 @@ impl NodeTable {
                 break;
             };
             if record.state == SwimState::Dead && record.is_in_state_longer_than(now, dead_for) {
+                // Removal moves another node into this position, so `visited` does not advance.
                 self.remove_from_targets(slot);
                 continue;
             }
@@ -302,6 +307,7 @@ impl NodeTable {
         dead_for: Duration,
     ) -> Option<Slot> {
         let mut passed = 0;
+        // Give up after one full pass, in case no node is live.
         while passed <= self.ring.len() {
             let Some(&slot) = self.ring.get(self.cursor) else {
                 self.start_round(random, now, dead_for);
@@ -361,6 +367,8 @@ impl NodeTable {
 
     /// Removes a ring entry so that no other node is skipped or probed twice in this round.
     fn remove_from_ring(&mut self, mut position: usize) {
+        // Move the entry to the unvisited part first, or an unvisited node would land before the
+        // cursor.
         if position < self.cursor {
             self.cursor -= 1;
             self.swap_in_ring(position, self.cursor);

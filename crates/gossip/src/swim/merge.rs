@@ -61,6 +61,8 @@ impl Swim {
         delegate: &mut dyn Delegate,
     ) -> Result<(), SwimError> {
         self.validate_versions(&remote.nodes)?;
+        // As in memberlist, only a join is checked as a whole. Otherwise nodes are admitted one by
+        // one.
         if remote.join {
             let nodes: Vec<_> = (remote.nodes.iter())
                 .filter_map(|node| self.candidate(node))
@@ -80,6 +82,7 @@ impl Swim {
         self.validate_push_pull(remote, step.delegate)?;
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
         let own = self.own().name.clone();
+        // If the peer lists this name as live at another address, that node holds the name.
         if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
             let is_live = matches!(
                 SwimState::from_repr(node.state),
@@ -96,6 +99,7 @@ impl Swim {
             };
             match SwimState::from_repr(node.state) {
                 Some(SwimState::Alive) => self.on_alive(step, &alive_message(node)),
+                // A dead message from the node itself is how a leave is expressed.
                 Some(SwimState::Left) => self.on_dead(step, &accusation(node.name)),
                 // A node that the peer considers dead may be alive, so give it time to refute.
                 Some(SwimState::Suspect | SwimState::Dead) => {
@@ -104,6 +108,7 @@ impl Swim {
                 None => {}
             }
         }
+        // Merge the upper layer's state last, because it refers to the nodes merged above.
         if !remote.user_state.is_empty() {
             let delegate = &mut *step.delegate;
             delegate.merge_state(step.now, remote.join, remote.user_state, step.actions);
@@ -127,6 +132,8 @@ impl Swim {
             .scaled_push_pull_interval(nodes)
             .unwrap_or_default()
             / EARLY_INTERVAL_DIVISOR;
+        // The threshold exceeds any jittered delay, so that a push/pull that is already early is
+        // not rescheduled.
         if let Some(due) = schedule
             .push_pull
             .as_mut()
@@ -165,6 +172,7 @@ impl Swim {
         for (_, state, Versions([protocol_min, max_protocol, _, delegate_min, max_delegate, _])) in
             &all
         {
+            // Only alive nodes narrow the supported range, but every node must be within it.
             if *state == Some(SwimState::Alive) {
                 min = [min[0].max(*protocol_min), min[1].max(*delegate_min)];
                 max = [max[0].min(*max_protocol), max[1].min(*max_delegate)];

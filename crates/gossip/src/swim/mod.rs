@@ -290,6 +290,7 @@ impl Swim {
                 record.incarnation = 1;
             }
         }
+        // `new` queued this node's alive message, which a converged pool does not need.
         self.queue.prune(0);
         self.schedule.nodes = self.len();
         let interval = self.config.scaled_push_pull_interval(self.len());
@@ -423,6 +424,8 @@ impl Swim {
             Message::IndirectPing(request) => self.on_indirect_ping(step, from, request),
             Message::Ack(ack) => self.on_ack(step, ack),
             Message::Nack { sequence } => {
+                // Both draw their sequence numbers from one counter, so at most one of them
+                // matches.
                 self.probes.on_nack(*sequence);
                 self.fast_prober.on_nack(*sequence);
             }
@@ -445,6 +448,7 @@ impl Swim {
         self.probe_tick(step);
         self.claim_tick(step);
         self.fast_probe_tick(step);
+        // Declaring a node dead clears its suspicion, so this loop makes progress.
         while let Some((end, slot)) = self.members.next_suspicion() {
             if end > step.now {
                 break;
@@ -455,6 +459,7 @@ impl Swim {
             self.schedule.gossip =
                 next_due(self.schedule.gossip, self.config.gossip_interval, step.now);
             self.gossip(step);
+            // Check for fast growth once per gossip round rather than for every new node.
             self.hasten_push_pull(step.now);
         }
         if self.schedule.push_pull.is_some_and(|due| due <= step.now) {

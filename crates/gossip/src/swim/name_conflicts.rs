@@ -144,6 +144,7 @@ impl Swim {
             claim.incarnation = incarnation;
             claim.last_claimed = now;
             claim.withdrawn = false;
+            // Gossip repeats a claim many times. Do not ping the holder for each copy.
             if claim.pending_ping.is_some()
                 || now.saturating_sub(claim.last_pinged) < MIN_PING_INTERVAL
             {
@@ -222,6 +223,7 @@ impl Swim {
     /// Handles an ack that belongs to no probe. If it is from the holder of a claimed name, rejects
     /// the claim and tells each side about the other, so that both log the conflict.
     pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
+        // For a challenge, an ack needs no further action: the node is alive.
         self.name_claims.take_challenge(sequence);
         let Some(key) = self.name_claims.find(sequence) else {
             return;
@@ -252,6 +254,7 @@ impl Swim {
             (known.node.address, &claim.node, claim.incarnation),
             (claim.node.address, &known.node, known.incarnation),
         ] {
+            // The claimant's address is unverified, so send no broadcasts with these messages.
             let is_member = false;
             let alive = Message::Alive(node.alive(incarnation));
             self.send(step, Recipient { address, is_member }, &alive);
@@ -286,6 +289,7 @@ impl Swim {
         }) {
             self.grant_claim(step, &key);
         }
+        // All challenges have the same timeout, so the oldest expires first.
         while let Some(challenge) =
             (self.name_claims.challenges.first()).filter(|it| it.deadline <= step.now)
         {
@@ -318,6 +322,7 @@ impl Swim {
             })
             .max_by_key(|(_, claim)| claim.last_claimed)
             .map(|(key, _)| key.clone());
+        // A suspect holder gets one more ping. A dead one loses the name immediately.
         match newest {
             Some(key) if live => self.ping_holder(step, slot, &key),
             Some(key) => self.grant_claim(step, &key),
@@ -372,6 +377,7 @@ impl Swim {
         self.name_claims
             .all
             .remove(&(node.name.clone(), node.address));
+        // Another claim from this address has already succeeded.
         if old_address == node.address {
             return;
         }

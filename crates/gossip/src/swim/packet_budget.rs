@@ -74,6 +74,7 @@ impl<'b> PacketBudget<'b> {
 /// one message is framed as a compound.
 pub(super) fn write_payload(out: &mut Vec<u8>, first: &[u8], bytes: &[u8], lengths: &[u16]) {
     let parts = lengths.len() + usize::from(!first.is_empty());
+    // A single message needs no compound header.
     if let (2.., Ok(count)) = (parts, u8::try_from(parts)) {
         out.extend([COMPOUND, count]);
         if let (false, Ok(length)) = (first.is_empty(), u16::try_from(first.len())) {

@@ -159,12 +159,14 @@ impl Swim {
             .filter(|a| a.expires <= step.now)
         {
             self.probes.relayed.pop_front();
+            // The nack tells the requester that its path to this node works (Lifeguard).
             if relayed.nack && !relayed.acked {
                 let sequence = relayed.requester_sequence;
                 self.send(step, relayed.reply_to, &Message::Nack { sequence });
             }
         }
         if self.probes.next <= step.now {
+            // A probe that is still unacked at the end of its interval has failed.
             if let Some(probe) = self.probes.running.take() {
                 self.probe_failed(step, &probe);
             }
@@ -224,6 +226,7 @@ impl Swim {
             return;
         };
         let target = record.node.address;
+        // Try TCP in parallel, so that a node whose UDP is blocked is not declared dead.
         if max_protocol_version(record) >= STREAM_PING_SINCE {
             step.actions.requests.push(StreamRequest::Ping {
                 to: target,
@@ -295,6 +298,7 @@ impl Swim {
             self.update_tcp_only_acks(name, |_| 0);
         }
         if let Some(probe) = running {
+            // Lifeguard: a successful probe is evidence that this node is healthy.
             self.health_score = self.health_score.saturating_sub(1);
             // Once indirect pings are out, the ack may have been relayed, so it is not a round-trip
             // sample.
@@ -308,6 +312,8 @@ impl Swim {
                 });
             }
         } else if let Some((sequence, reply_to)) = self.probes.complete_relay(ack.sequence) {
+            // Do not forward the payload: it holds the target's coordinate, which is useless
+            // without a direct round trip.
             let payload = &[];
             self.send(step, reply_to, &Message::Ack(Ack { sequence, payload }));
         } else {
@@ -321,6 +327,7 @@ impl Swim {
         if let Some(probe) = self.probes.finish(sequence) {
             self.health_score = self.health_score.saturating_sub(1);
             let count = self.update_tcp_only_acks(&probe.name, |count| count.saturating_add(1));
+            // Test for equality, so that the warning is logged once per streak.
             if count == TCP_ONLY_WARN_THRESHOLD {
                 tracing::warn!(
                     node = %probe.name,
@@ -364,10 +371,12 @@ impl Swim {
         from: SocketAddr,
         ping: &Ping<'_>,
     ) {
+        // The ping is for an earlier node at this address. An ack would keep that node alive.
         if !ping.node.is_empty() && *ping.node != *self.own().name {
             return;
         }
         let reply_to = self.reply_recipient(from, ping.source);
+        // Take the buffer out, because `send` borrows all of `self`.
         let mut payload = std::mem::take(&mut self.buffers.payload);
         payload.clear();
         step.delegate.write_ack_payload(&mut payload);
@@ -389,6 +398,7 @@ impl Swim {
         let Some(address) = self.normalize_address(request.target) else {
             return;
         };
+        // Use a local sequence number, since the requester's may collide with this node's own.
         let sequence = self.probes.next_sequence();
         if self.probes.relayed.len() >= MAX_RELAYED_PINGS {
             self.probes.relayed.pop_front();

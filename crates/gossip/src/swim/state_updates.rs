@@ -34,6 +34,7 @@ impl Swim {
         let alive = Alive { address, ..*alive };
         let known = self.members.by_name(alive.node);
         let own = known.is_some_and(|(slot, _)| slot == LOCAL_SLOT);
+        // A delayed alive message must not make a leaving node refute its own departure.
         if own && self.leaving != LeavePhase::NotLeaving {
             return;
         }
@@ -44,6 +45,7 @@ impl Swim {
                 return; // Nothing new. This is the most common case.
             }
         } else if alive.incarnation == 0 || alive.incarnation > MAX_CLAIMED_INCARNATION {
+            // A node starts at incarnation 1, and must be left space to refute.
             return;
         }
         if let Some((slot, _)) = known
@@ -66,6 +68,7 @@ impl Swim {
             versions: alive.versions,
         };
         let known = known.map(|(slot, _)| slot);
+        // Check admission before the name conflict, so that a rejected node cannot claim a name.
         if let Err(error) = step.delegate.check_node(&node, SwimState::Alive) {
             step.notify(Event::Rejected {
                 node: alive.node,
@@ -74,6 +77,7 @@ impl Swim {
             });
             return;
         }
+        // Incarnations of two different nodes are not comparable, so the holder is pinged instead.
         if let Some(slot) = known
             && moved
         {
@@ -110,6 +114,7 @@ impl Swim {
         // Peers are gossiping this node's own address under its name.
         self.displaced = false;
         let same = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
+        // At the same incarnation, different meta comes from an earlier run and must be superseded.
         if alive.incarnation < own.incarnation || (alive.incarnation == own.incarnation && same) {
             return;
         }
@@ -143,6 +148,8 @@ impl Swim {
         let moved = record.node.address != node.address;
         let updated = moved || record.node.meta != node.meta;
         if moved {
+            // Remember the old address, so that stale gossip about it is not reported as a
+            // conflict.
             record.previous_address = Some(Box::new(record.node.address));
         }
         record.incarnation = alive.incarnation;
@@ -153,6 +160,7 @@ impl Swim {
             match (was_live, updated) {
                 (false, _) => step.notify(Event::Joined(&record.node)),
                 (true, true) => step.notify(Event::Updated(&record.node)),
+                // A refuted suspicion is invisible to the layer above.
                 (true, false) => {}
             }
         }
@@ -165,6 +173,7 @@ impl Swim {
         };
         let state = record.state();
         match self.members.confirm(slot, accusation.from) {
+            // Rebroadcast each new confirmation, so that other nodes shorten their timeouts too.
             Some(true) => return self.broadcast(slot, &Message::Suspect(*accusation)),
             Some(false) => return,
             None if state != SwimState::Alive => return,
@@ -172,6 +181,7 @@ impl Swim {
             None => {}
         }
         self.failures.suspicions += 1;
+        // Request the round before the state changes, because requests for suspects may be dropped.
         self.request_probe_round(step.now, accusation.node);
         self.broadcast(slot, &Message::Suspect(*accusation));
         if let Some(record) = self.members.get_mut(slot) {
@@ -189,6 +199,7 @@ impl Swim {
         let Some((slot, record)) = self.accused_record(step.now, "dead", accusation) else {
             return;
         };
+        // Do not rebroadcast a death that is already known, or it would circulate forever.
         if !record.is_live() {
             return;
         }
@@ -210,6 +221,7 @@ impl Swim {
             SwimState::Dead
         };
         self.members.set_state(slot, state, step.now);
+        // The layer above tracks this node's own leave itself.
         if let Some(record) = self.members.get(slot).filter(|_| slot != LOCAL_SLOT) {
             step.notify(Event::Left(&record.node));
             self.reconsider_claims(step, slot);
@@ -267,6 +279,7 @@ impl Swim {
 
     /// Broadcasts an alive message with an incarnation above the accused one.
     fn refute(&mut self, accused: u32) {
+        // Lifeguard: being accused suggests that this node is slow to respond.
         self.degrade_health(1);
         let own = self.members.own().incarnation;
         self.broadcast_alive(own.max(accused));
@@ -305,6 +318,7 @@ impl Swim {
         }
         self.leaving = LeavePhase::Broadcasting;
         self.declare_dead(step, LOCAL_SLOT);
+        // Without live peers, nobody would ever receive the broadcast.
         self.finish_leave_if(step, !self.members.has_live_peers());
     }
 

@@ -23,6 +23,7 @@ pub struct SuspicionBounds {
 impl SuspicionBounds {
     /// Computes the bounds for a pool of `nodes`, including known dead ones.
     pub fn new(config: &SwimConfig, nodes: usize) -> Self {
+        // As in memberlist. Neither this node nor the suspect can confirm, hence two fewer nodes.
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
@@ -42,6 +43,7 @@ impl SuspicionBounds {
         if confirmed == 0 {
             return self.max;
         }
+        // The decay is logarithmic, so the first confirmation shortens the timeout the most.
         let share = f64::from(confirmed.saturating_add(1)).ln()
             / f64::from(self.confirmations.saturating_add(1)).ln();
         let reduction = (self.max.saturating_sub(self.min)).mul_f64(share.clamp(0.0, 1.0));

@@ -114,12 +114,14 @@ impl AgentTags {
     }
 
     fn server_tags(&self, server: &ServerTags) -> Tags {
+        // Readers only test whether a flag tag is present, so a false one is omitted.
         let flag = |set: bool| set.then(|| "1".to_owned());
         let expect = (server.expect > 0).then(|| server.expect.to_string());
         let extra = [
             ("bootstrap", flag(server.bootstrap)),
             ("cmd", Some(server.max_command_kind.to_string())),
             ("expect", expect),
+            // Consul's feature flag for federation states.
             ("ft_fs", flag(true)),
             ("port", Some(server.port.to_string())),
             ("raft_vsn", Some(RAFT_VERSION.to_owned())),

@@ -67,6 +67,7 @@ impl Build {
                     patch: patch.parse().ok()?,
                 });
             }
+            // Skip the whole number, so that a match cannot start in the middle of it.
             let after = rest.find(|character: char| !character.is_ascii_digit())?;
             rest = rest.get(after..)?;
         }

@@ -94,6 +94,7 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     listener.bind(&address.into())?;
     listener.listen(BACKLOG)?;
     let listener = TcpListener::from_std(listener.into())?;
+    // Read the address back, so that UDP binds the port that the kernel picked for TCP.
     let address = listener.local_addr()?;
     let datagrams = socket(address, Type::DGRAM, Protocol::UDP)?;
     datagrams.bind(&address.into())?;

@@ -27,6 +27,7 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<Tcp
             io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
             _ => format!("connect: {}", go_error_text(&error)),
         };
+        // Preserve the kind: callers tell a refused connection from a timeout by it.
         io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
     })?;
     // There is only one message each way, so Nagle's algorithm would only add delay.
@@ -66,6 +67,7 @@ fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
     if target.is_empty() || target.len() > MAX_TARGET_BYTES {
         return Err(format!("address {target:?}: missing host"));
     }
+    // Check for a bare IP address first, or the colons of IPv6 would be taken for a port separator.
     if target.parse::<IpAddr>().is_ok() {
         return Ok((target, port));
     }

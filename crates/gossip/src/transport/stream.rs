@@ -70,6 +70,7 @@ impl StreamCodec {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             let bytes = stream.read(&mut buffer).await?;
+            // The assembler detects the end of a message, so an EOF always comes too early.
             if bytes == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
@@ -123,6 +124,7 @@ struct BudgetShare {
 impl BudgetShare {
     fn add(&mut self, bytes: usize) -> Result<(), StreamError> {
         let before = self.pool_total.fetch_add(bytes, Ordering::Relaxed);
+        // Record the bytes even if they exceed the limit, so that `drop` subtracts them again.
         self.bytes += bytes;
         if before.saturating_add(bytes) > MAX_BUFFERED_BYTES {
             return Err(StreamError::MemoryLimit);

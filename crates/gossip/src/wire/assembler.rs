@@ -40,6 +40,7 @@ pub fn seal_stream(
         append_stream(plain, &mut content);
     }
     let content = if settings.compress { &content } else { plain };
+    // While encryption is being rolled out, a node has keys but still sends plaintext.
     let ciphers = Ciphers::new(keyring.filter(|_| settings.verify_outgoing));
     let mut out =
         Vec::with_capacity(content.len() + 2 * ENCRYPTION_OVERHEAD + settings.label.len());
@@ -121,6 +122,7 @@ impl Assembler {
         if !matches!(self.stage, Stage::Complete { .. } | Stage::Dropped(_)) {
             self.buffer.extend_from_slice(chunk);
             if let Err(dropped) = self.advance() {
+                // Free the buffer now, and remember the error for later calls.
                 self.buffer = Vec::new();
                 self.stage = Stage::Dropped(dropped);
             }
@@ -157,6 +159,7 @@ impl Assembler {
             };
             match next {
                 Some(stage) => self.stage = stage,
+                // Decrypted or decompressed data cannot grow, so waiting for more would only hang.
                 None if self.is_final => return Err(Self::truncated()),
                 None => return Ok(()),
             }
@@ -177,6 +180,7 @@ impl Assembler {
             self.buffer = rest.to_vec();
             return Ok(Some(Stage::DetectEncryption));
         }
+        // The bytes so far match the label, so wait for the rest.
         if head.starts_with(&self.buffer) {
             return Ok(None);
         }
@@ -188,6 +192,7 @@ impl Assembler {
             return Ok(None);
         };
         if *kind != kind::ENCRYPTED {
+            // These errors are sent to the peer, and follow memberlist's wording.
             if !self.ciphers.is_empty() && self.settings.verify_incoming {
                 return Err(DropReason::Malformed(
                     "encryption is configured but remote state is not encrypted",
@@ -204,6 +209,7 @@ impl Assembler {
             return Ok(None);
         };
         let bytes = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+        // Check the announced length before buffering any of the ciphertext.
         if bytes > MAX_STREAM_BYTES {
             return Err(DropReason::Malformed(
                 "remote node state is larger than the limit of 20 MiB",
@@ -281,6 +287,7 @@ impl EndScanner {
             } => {
                 let bodies = content.get(*head_bytes..).unwrap_or_default();
                 let ends = nodes.advance(bodies)?;
+                // The user state is raw bytes, so its end is known only from the header.
                 ends.map(|bytes| *head_bytes + bytes + *user_bytes)
                     .filter(|bytes| *bytes <= content.len())
                     .map(|bytes| Stage::Complete { bytes })

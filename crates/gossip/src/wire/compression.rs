@@ -50,11 +50,13 @@ impl Compressor {
     /// Appends the compressed payload, giving up as soon as it cannot be shorter than the original.
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let header_len = 1 + PACKET_HEADER.len() + 2;
+        // Limit the output to one byte less than would break even, so that the encoder stops early.
         let space = payload.len().checked_sub(header_len + 1)?;
         u16::try_from(space).ok()?;
         out.push(kind::COMPRESSED);
         out.extend_from_slice(PACKET_HEADER);
         let length_at = out.len();
+        // A placeholder for the length, which is known only after compressing.
         out.extend_from_slice(&[0; 2]);
         let start = out.len();
         out.resize(start + space, 0);
@@ -154,6 +156,7 @@ impl Decompressor {
                     space.resize(grown, 0);
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
+                // No progress despite free space means that the input ended before its end code.
                 _ => return Err(MessageError("compressed data is cut")),
             }
         }

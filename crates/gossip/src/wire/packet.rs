@@ -101,10 +101,14 @@ impl PacketCodec {
         if !self.ciphers.is_empty() {
             match self.ciphers.open(label, content, &mut self.plain) {
                 Ok(()) => content = &self.plain,
+                // While encryption is being rolled out, a packet that no key decrypts is tried as
+                // plaintext.
                 Err(DropReason::Key) if !self.settings.verify_incoming => {}
                 Err(dropped) => return Err(dropped),
             }
         }
+        // The budget covers the whole packet, or each part of a compound could inflate to the
+        // limit.
         self.decompression.bytes_left = MAX_DECOMPRESSED_BYTES;
         let content = strip_checksum(content)?;
         open_layer(content, Some(&mut self.decompression), true, handle)
@@ -241,6 +245,7 @@ fn open_compound(
             return outcome.and(Err(DropReason::Malformed("parts of a compound are cut")));
         };
         bodies = rest;
+        // `and` keeps the first error, while its argument still decodes the remaining parts.
         outcome = outcome.and(open_layer(
             part,
             decompression.as_deref_mut(),
@@ -259,6 +264,7 @@ fn append_content(
 ) {
     let start = out.len();
     if checksum {
+        // The checksum covers the compressed bytes, so reserve its space and fill it in afterwards.
         out.extend_from_slice(&[kind::CHECKSUM, 0, 0, 0, 0]);
     }
     let content_at = out.len();

@@ -62,6 +62,7 @@ impl PushPull<'_> {
     pub fn mark_dead(&mut self, names: &[String]) {
         for node in &mut self.nodes {
             if names.iter().any(|name| name == node.name) {
+                // 2 is the wire value of the dead state.
                 node.state = 2;
             }
         }

@@ -95,6 +95,7 @@ fn is_blocked(ip: IpAddr, is_local: impl Fn(IpAddr) -> bool) -> bool {
 
 /// Returns whether a local interface currently has the address, or `false` if the lookup fails.
 fn is_local_address(ip: IpAddr) -> bool {
+    // An IPv4-mapped address is listed on its interface as plain IPv4.
     let ip = ip.to_canonical();
     let has = |storage: SockaddrStorage| match ip {
         IpAddr::V4(ip) => storage.as_sockaddr_in().is_some_and(|own| own.ip() == ip),

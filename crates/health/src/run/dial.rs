@@ -23,6 +23,7 @@ const MAX_ADDRESSES: usize = 16;
 
 /// Parses `host:port`, with an IPv6 address in brackets.
 pub(super) fn parse_target(text: &str) -> Result<Target, String> {
+    // The errors use the wording of Go's `net` package, as Consul's do.
     let invalid = |problem| format!("dial tcp: address {text}: {problem}");
     let parts = text.rsplit_once(':');
     let (host, port) = parts.ok_or_else(|| invalid("missing port in address"))?;
@@ -59,6 +60,7 @@ impl Dialer {
     }
 
     async fn look_up(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
+        // An IP literal needs neither a permit nor a blocking thread.
         if let Ok(ip) = target.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, target.port)]);
         }
@@ -66,6 +68,7 @@ impl Dialer {
         let permit = Arc::clone(&self.lookups).acquire_owned().await;
         let (host, port) = (target.host.clone(), target.port);
         let lookup = move || {
+            // Hold the permit in the blocking call, which continues even if the run is cancelled.
             let _permit = permit;
             let found = (host.as_str(), port).to_socket_addrs();
             found.map(|found| found.take(MAX_ADDRESSES).collect::<Vec<_>>())
@@ -75,6 +78,7 @@ impl Dialer {
             .map_err(|error| failed(error.to_string()))?;
         match found {
             Ok(found) if !found.is_empty() => Ok(found),
+            // An OS error is a local failure, not a missing name, so report it as such.
             Err(error) if error.raw_os_error().is_some() => Err(failed(format_io_error(&error))),
             _ => Err(failed("no such host".to_owned())),
         }
@@ -94,6 +98,7 @@ impl Dialer {
         let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
             let left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
+            // Share the time, or one address that drops packets would use up the whole timeout.
             let share = deadline.at.saturating_duration_since(clock::now()) / left;
             let error = match tokio::time::timeout(share, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),

@@ -37,6 +37,7 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
     let id = created.get("Id").and_then(Value::as_str);
     let id = encode(id.ok_or("the container engine returned no exec ID")?);
 
+    // Without a TTY the engine multiplexes stdout and stderr, which `OutputDecoder` expects.
     let body = json!({"Detach": false, "Tty": false});
     let mut started = send_request(socket, &format!("/exec/{id}/start"), Some(body)).await?;
     let mut output = OutputDecoder::new(run.max_output_bytes);
@@ -45,6 +46,7 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
     }
     drop(started);
 
+    // The exit code is available only after the output stream has ended.
     let state = read_json(send_request(socket, &format!("/exec/{id}/json"), None).await?).await?;
     let code = state.get("ExitCode").and_then(Value::as_i64);
     let code = code.ok_or("the container engine returned no exit code")?;
@@ -70,6 +72,7 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
         None => (Request::get(path), String::new()),
     };
     let request = request
+        // HTTP/1.1 requires a host, even on a Unix socket.
         .header(HOST, "docker")
         .header(CONNECTION, "close")
         .header(CONTENT_TYPE, "application/json")
@@ -81,6 +84,7 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
     if status.is_success() {
         return Ok(response.into_body());
     }
+    // The status alone is enough of an error, so ignore a body that cannot be read.
     let error_body = read_json(response.into_body()).await.unwrap_or_default();
     let message = error_body.get("message").and_then(Value::as_str);
     let message = super::truncate_lossy(message.unwrap_or_default().as_bytes(), MAX_ERROR_BYTES);
@@ -117,6 +121,7 @@ impl OutputDecoder {
     fn push(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if self.remaining == 0 {
+                // A header may be split across chunks, so collect it first.
                 let missing = Self::HEADER_BYTES - self.header.len();
                 let (head, rest) = bytes.split_at(missing.min(bytes.len()));
                 self.header.extend_from_slice(head);

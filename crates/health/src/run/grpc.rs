@@ -28,12 +28,14 @@ pub(super) async fn run(
     target: &str,
     security: Option<TlsOptions<'_>>,
 ) -> RunResult {
+    // Without a service name, the request asks for the health of the whole server.
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let failed = |error| format!("gRPC check {target}: {error}");
     let parsed = parse_target(address).map_err(failed)?;
     let (sender, connection) = http2::open(run, &parsed, security).await.map_err(failed)?;
     let scheme = if security.is_some() { "https" } else { "http" };
     let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
+    // An h2 request makes progress only while its connection is polled too.
     let status = match run
         .await_response(drive(call, connection))
         .await
@@ -51,6 +53,7 @@ pub(super) async fn run(
 /// Calls the health service and returns the serving status.
 async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<u64, String> {
     let message = encode_request(service)?;
+    // gRPC requires `te: trailers`, since the call's status arrives in trailers.
     let request = Request::post(url)
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -101,6 +104,7 @@ fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
         "" | OK => Ok(()),
         // A server responds with NOT_FOUND for a service that it does not know.
         "5" => Err("unknown service".to_owned()),
+        // A server without the health service responds with UNIMPLEMENTED.
         "12" => Err("the server does not offer the health protocol".to_owned()),
         code => Err(format!("code {code}: {}", text("grpc-message"))),
     }
@@ -114,6 +118,7 @@ fn encode_request(service: &str) -> Result<Bytes, String> {
         .filter(|_| bytes <= MAX_NAME_BYTES)
         .ok_or_else(|| format!("service name of {bytes} bytes, at most {MAX_NAME_BYTES}"))?;
     let mut message = Vec::new();
+    // Protobuf omits a field that has its default value.
     if length > 0 {
         // Field 1, length-delimited, followed by the length as a varint.
         message.push(0x0a);
@@ -126,6 +131,7 @@ fn encode_request(service: &str) -> Result<Bytes, String> {
         message.extend_from_slice(service.as_bytes());
     }
     let total = u32::try_from(message.len()).unwrap_or_default();
+    // The prefix is a compression flag and a 32-bit big-endian length.
     Ok([&[0][..], &total.to_be_bytes(), &message].concat().into())
 }
 
@@ -138,6 +144,7 @@ fn decode_serving_status(bytes: &[u8]) -> Option<u64> {
     if usize::try_from(u32::from_be_bytes(length)).ok()? != message.len() {
         return None;
     }
+    // A missing field means 0, which is UNKNOWN.
     let (mut status, mut rest) = (0, message);
     while !rest.is_empty() {
         let key = read_varint(&mut rest)?;

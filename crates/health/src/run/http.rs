@@ -50,12 +50,15 @@ struct CheckRequest {
 pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
     let invalid = |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
     let mut request = CheckRequest::new(check).map_err(invalid)?;
+    // All redirects share the run's one deadline.
     for _ in 0..=MAX_REDIRECTS {
         let call = RequestLabel(request.method.clone(), redact_url(request.url.as_str()));
         let failed = |problem: String| format!("{call}: {problem}");
         let response = send(run, check, &request).await.map_err(failed)?;
         let is_redirect = !check.disable_redirects
             && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+        // A redirect that is not followed, or has no `Location`, is evaluated like any other
+        // response.
         let Some(location) = response.headers().get(LOCATION).filter(|_| is_redirect) else {
             return Ok(evaluate(run, check, response).await);
         };
@@ -91,6 +94,7 @@ async fn evaluate(
     mut response: Response<Body>,
 ) -> CheckResult {
     let code = response.status();
+    // As in Consul, 429 is the way for a service to report a warning.
     let status = match code {
         code if code.is_success() => Status::Passing,
         StatusCode::TOO_MANY_REQUESTS => Status::Warning,
@@ -104,6 +108,7 @@ async fn evaluate(
     let status_line = format!("{} {reason}", code.as_u16());
     let mut body = Vec::new();
     let reading = async {
+        // Stop at the output limit, so that an endless body costs neither memory nor time.
         while body.len() < run.max_output_bytes
             && let Ok(Some(bytes)) = response.body_mut().next().await
         {
@@ -199,6 +204,7 @@ impl CheckRequest {
     fn to_request(&self) -> Result<Request<Full<Bytes>>, String> {
         let mut request = Request::builder()
             .method(self.method.clone())
+            // Send only the path and query. The host goes in the `Host` header.
             .uri(&self.url[Position::BeforePath..Position::AfterQuery])
             .body(Full::new(self.body.clone()))
             .map_err(|error| error.to_string())?;
@@ -213,11 +219,13 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
     let invalid = |name: &str| format!("header {name:?} has characters that no header may have");
     for (name, values) in &check.header {
         let key: HeaderName = name.parse().map_err(|_| invalid(name))?;
+        // A custom framing header could contradict the body that is actually sent.
         if FRAMING_HEADERS.contains(&key) {
             continue;
         }
         for value in values {
             let value = HeaderValue::from_str(value).map_err(|_| invalid(name))?;
+            // `append` would panic once the map is full.
             let added = headers.try_append(&key, value);
             added.map_err(|_| "too many headers".to_owned())?;
         }
@@ -232,6 +240,7 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
     ] {
         headers.entry(name).or_insert(value);
     }
+    // An explicit `Authorization` header takes precedence over credentials in the URL.
     if !url.username().is_empty() && !headers.contains_key(AUTHORIZATION) {
         headers.insert(AUTHORIZATION, basic_auth(url));
     }
@@ -259,6 +268,7 @@ fn decode_percent(bytes: &[u8]) -> Vec<u8> {
             _ => None,
         };
         let byte = pair.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
+        // A `%` that starts no valid escape is kept as it is.
         decoded.push(byte.unwrap_or(*first));
         rest = match byte {
             Some(_) => tail.get(2..).unwrap_or_default(),

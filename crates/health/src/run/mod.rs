@@ -161,6 +161,7 @@ impl CheckRunner {
             deadline: Deadline::after(timeout),
             max_output_bytes: MAX_FAILURE_BYTES,
         };
+        // Using the check runner also applies the address filter and the redirect rules.
         let report = http::run(run, http).await?;
         match report.status {
             Status::Passing => Ok(report.output),

@@ -15,6 +15,7 @@ const SERVICE_MANAGER: &str = "systemctl";
 pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
     let exited = execute(run, args).await?;
     let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
+    // Without this, a script that was killed silently would be critical with no explanation.
     let output = match status.signal() {
         Some(signal) if output.is_empty() => format!("ended by signal {signal}"),
         _ => output,
@@ -27,6 +28,7 @@ pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
 
 /// Checks an operating system service by querying the service manager.
 pub(super) async fn os_service(run: RunContext<'_>, name: &str) -> RunResult {
+    // `--` stops a name that starts with `-` from being parsed as an option.
     let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
     let failed = |error| format!("no service manager to ask about service {name:?}: {error}");
     let exited = execute(run, &args).await.map_err(failed)?;
@@ -58,5 +60,6 @@ async fn execute(
     args: &[String],
 ) -> Result<Option<(ExitStatus, String)>, String> {
     let end = Subprocess::spawn(args, &[])?.wait_with_output(&[], run.max_output_bytes);
+    // On timeout the future is dropped, which kills the process group.
     run.deadline.within(end).await.transpose()
 }

@@ -85,6 +85,7 @@ impl CheckTls {
             .await
             .map_err(|error| format!("tls: {}", explain_handshake_error(&error)))?;
         let agreed = stream.get_ref().1.alpn_protocol();
+        // HTTP/2 over TLS must be negotiated by ALPN (RFC 9113 §3.2).
         if security.protocol == Alpn::Http2 && agreed != Some(b"h2") {
             return Err("tls: the server does not speak HTTP/2".to_owned());
         }
@@ -96,6 +97,7 @@ impl CheckTls {
         if let Some(config) = cell.get() {
             return Ok(Arc::clone(config));
         }
+        // Build outside the cell, so that a failure is not cached and the next run retries.
         let config = self.build(security)?;
         Ok(Arc::clone(cell.get_or_init(|| Arc::new(config))))
     }

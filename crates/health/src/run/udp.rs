@@ -17,6 +17,7 @@ use super::{Deadline, RunContext, RunResult, passing};
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
+    // The shared dialer words its errors for TCP.
     let reword = |error: String| error.replace("dial tcp", "dial udp");
     let parsed = parse_target(target).map_err(reword)?;
     let on_timeout = |_| format!("dial udp {parsed}: i/o timeout");
@@ -34,6 +35,7 @@ pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
 }
 
 async fn probe(address: SocketAddr, deadline: Deadline) -> io::Result<()> {
+    // Only a connected UDP socket receives ICMP errors.
     let socket = connect_udp(address).await?;
     socket.send(&[]).await?;
     let mut response = [0];

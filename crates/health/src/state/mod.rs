@@ -143,8 +143,10 @@ impl CheckMachine {
         if self.is_ttl() {
             let until = until.filter(|until| *until > now);
             self.expires = match until {
+                // The configured TTL may have become shorter, or the wall clock may have jumped.
                 Some(until) => self.expires.min(Some(until)),
                 None if before.status == Status::Critical => None,
+                // The TTL ran out while the agent was down, so `expire` below reports it.
                 None => Some(now),
             };
             if self.expires.is_some() {
@@ -252,6 +254,7 @@ impl CheckMachine {
             .interval
             .filter(|interval| !interval.is_zero())?;
         let overdue = now.saturating_duration_since(due);
+        // Count from `due` rather than `now`, so that a late timer does not shift the schedule.
         let intervals = overdue.as_nanos() / interval.as_nanos() + 1;
         let intervals = u32::try_from(intervals).unwrap_or(u32::MAX);
         self.runs.next = due.checked_add(interval.saturating_mul(intervals));
@@ -270,6 +273,7 @@ impl CheckMachine {
     /// threshold that matches the current status still updates the output.
     fn apply_thresholds(&mut self, now: Instant, report: CheckResult) -> CheckActions {
         let limits = self.limits;
+        // A warning counts as a success: it ends a series of failures.
         let (successes, failures) = match report.status {
             Status::Critical => (0, self.runs.failures.saturating_add(1)),
             Status::Passing | Status::Warning => (self.runs.successes.saturating_add(1), 0),
@@ -281,12 +285,15 @@ impl CheckMachine {
             Status::Critical if warning_threshold > 0 && failures >= warning_threshold => {
                 Status::Warning
             }
+            // A warning result also has to reach the success threshold.
             good @ (Status::Passing | Status::Warning)
                 if successes >= limits.success_before_passing =>
             {
                 good
             }
             same if same == self.status => same,
+            // Below every threshold: publish nothing, so that the output never contradicts the
+            // status.
             _ => return CheckActions::default(),
         };
         self.set_status(now, new_status);
@@ -331,6 +338,7 @@ impl CheckMachine {
     fn set_status(&mut self, now: Instant, status: Status) {
         self.status = status;
         self.critical_since = match status {
+            // Keep the earliest time, or repeated failures would postpone deregistration forever.
             Status::Critical => self.critical_since.or(Some(now)),
             Status::Passing | Status::Warning => None,
         };

@@ -17,9 +17,11 @@ use super::group::ProcessGroup;
 
 /// Discards all further output of `pipe`. Starts nothing if no writer is left, which is the usual case.
 pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
+    // The pipe is non-blocking: `Ok(0)` means EOF, and a live writer yields data or `EAGAIN`.
     if unistd::read(&pipe, &mut [0]) == Ok(0) {
         return Ok(());
     }
+    // `cat` and `io::copy` would fail with `EAGAIN` on a non-blocking descriptor.
     let mut pipe = File::from(pipe.into_blocking_fd()?);
     let mut cat = Command::from(ProcessGroup::command(&["cat".to_owned()])?);
     cat.stdin(pipe.try_clone()?)

@@ -139,6 +139,7 @@ impl ForegroundProcess {
     /// safe.
     pub async fn wait(&mut self, signals: &mut Signals) -> WaitOutcome {
         loop {
+            // Reap before waiting, since the child may have changed state before this call.
             let stop = self.reap();
             if let Some(status) = self.status {
                 return self.finish(status).await;
@@ -161,6 +162,8 @@ impl ForegroundProcess {
             match signal {
                 signal if (self.policy.interrupts)(signal) => return WaitOutcome::Interrupted,
                 SIGTSTP if self.may_suspend() => {
+                    // Stop the child, return the terminal to the shell, then suspend. Execution
+                    // continues after `fg`.
                     self.group.signal(SIGTSTP);
                     self.loan = None;
                     suspend();
@@ -169,6 +172,7 @@ impl ForegroundProcess {
                 // SIGTTIN and SIGTTOU concern another process of this group, such as a pager.
                 SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
                 signal => {
+                    // Remember this, so that `finish` also terminates the rest of the group.
                     self.was_signalled |= is_fatal(signal);
                     self.group.signal(signal);
                 }
@@ -194,6 +198,7 @@ impl ForegroundProcess {
         if was_killed {
             self.group.signal(SIGKILL);
         }
+        // SIGKILL cannot be caught, so this wait needs no timeout.
         loop {
             self.reap();
             if let Some(status) = self.status {
@@ -209,6 +214,7 @@ impl ForegroundProcess {
         let signal = status
             .signal()
             .and_then(|number| Signal::try_from(number).ok());
+        // While the child has the terminal, ^C and ^\ reach only its group.
         let is_from_keyboard = |signal: &Signal| {
             matches!(signal, SIGINT | SIGQUIT) && self.loan.is_some() && !self.was_signalled
         };
@@ -252,6 +258,8 @@ impl ForegroundProcess {
         if signal == SIGSTOP {
             return true;
         }
+        // SIGTTIN or SIGTTOU: the child wants the terminal, which only a foreground process can
+        // lend.
         let needs_terminal = signal != SIGTSTP && !self.lend_terminal();
         let is_from_keyboard = signal == SIGTSTP && self.loan.is_some();
         if (needs_terminal || is_from_keyboard) && self.may_suspend() {
@@ -286,6 +294,7 @@ impl Drop for ForegroundProcess {
         if self.status.is_none() {
             self.group.signal(SIGKILL);
         }
+        // A line tells the watchdog that this is an orderly end, so it kills nothing.
         if let Some(watchdog) = &mut self.watchdog {
             // This fails only if the watchdog has already exited.
             drop(watchdog.write_all(b"\n"));

@@ -1,7 +1,7 @@
 //! Runs child processes. Each leads a process `group`, so that it can be killed with all its
 //! descendants.
 //!
-//! A [`ForegroundProcess`] process runs on behalf of a command, and receives its `signals` and its
+//! A [`ForegroundProcess`] runs on behalf of a command, and receives its `signals` and its
 //! `terminal`. A [`Subprocess`] runs in the background of an agent, for a check, a watch or
 //! `herald exec`. Its stdout and stderr share one pipe, which preserves their order. Daemons that
 //! it leaves behind may hold the pipe open: nothing waits for them, and `drain` discards their
@@ -97,17 +97,20 @@ impl Subprocess {
             return Err("no program is given".to_owned());
         };
         let to_error = |error: io::Error| {
+            // Only a bare name is looked up in `$PATH`.
             let missing = error.kind() == io::ErrorKind::NotFound && !name.contains('/');
             if missing {
                 format!("exec: {name:?}: executable file not found in $PATH")
             } else {
                 let reason = format_io_error(&error);
+                // `format_io_error` words errors for sockets, so remove its prefix.
                 let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
                 format!("fork/exec {name}: {reason}")
             }
         };
         let (read, write) = io::pipe().map_err(to_error)?;
         let pipe = Receiver::from_owned_fd(read.into()).map_err(to_error)?;
+        // Subscribe before spawning, or a child that is stopped immediately would be missed.
         let sigchld = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
         let mut command = Command::from(ProcessGroup::command(args).map_err(to_error)?);
         for variable in WITHHELD_ENV_VARS {
@@ -158,6 +161,7 @@ impl Subprocess {
                 }
             }
         };
+        // Write and read concurrently: a child that fills its output pipe stops reading its input.
         drive(end, feed).await
     }
 
@@ -188,6 +192,8 @@ impl Subprocess {
                     return Ok(ProcessEvent::Output(NO_TERMINAL.into()));
                 },
                 read = pipe.read(&mut buffer), if self.is_open => match read {
+                    // EOF is not an exit: the child may have closed its output and still be
+                    // running.
                     Ok(0) | Err(_) => self.is_open = false,
                     Ok(count) => break count,
                 },
@@ -219,6 +225,7 @@ fn kill_if_stopped_by_terminal(child: &Child) -> bool {
     let Some(group) = child.id().map(ProcessGroup::led_by) else {
         return false;
     };
+    // Without `WEXITED` this reports only stops, and leaves reaping to tokio.
     let status = waitid(
         Id::Pid(group.0),
         WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG,

@@ -25,6 +25,7 @@ impl TailBuffer {
             .total
             .saturating_add(bytes.len().try_into().unwrap_or(u64::MAX));
         self.buffer.extend_from_slice(bytes);
+        // Trim only at twice the limit, so that the copying is amortised.
         if self.buffer.len() > self.max_bytes.saturating_mul(2) {
             self.trim();
         }

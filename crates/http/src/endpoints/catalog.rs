@@ -58,6 +58,7 @@ async fn register(
     Context(context): Context,
     body: Result<RawBody, ApiError>,
 ) -> Result<Json<bool>, ApiError> {
+    // The body is decoded inside the rejection log, so that unreadable requests are logged too.
     let register = |body| put_entries(&app, context, body);
     let registered =
         app.rejection_log
@@ -71,10 +72,12 @@ async fn put_entries(
     body: RegisterRequest<'static>,
 ) -> Result<Json<bool>, ApiError> {
     let (datacenter, registration) = body.validate()?;
+    // Reject invalid failover metadata now, while the client can still be told.
     if let Some(service) = &registration.service {
         Failover::from_meta(&service.meta)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
     }
+    // For this endpoint the datacenter comes from the body, not from `?dc`.
     context.datacenter = datacenter;
     app.api
         .write(&context, Register::from(registration))
@@ -119,6 +122,7 @@ async fn live_owner(
     deregistration: &Deregistration,
 ) -> Option<NodeName> {
     let name = deregistration.node();
+    // The header is only a hint, so a stale read is good enough.
     let context = RequestContext {
         consistency: Consistency::Stale,
 
@@ -136,6 +140,7 @@ async fn live_owner(
         Deregistration::Service(_, id) => entry.instance(id).is_some(),
         Deregistration::Check(_, id) => entry.check(id).is_some(),
     };
+    // External nodes have no `serfHealth` check, and no agent that could restore the entry.
     let alive = entry.check(&SERF_HEALTH.parse().ok()?)?.check.status == Status::Passing;
     (exists && alive).then(|| entry.node.name.clone())
 }
@@ -171,6 +176,7 @@ async fn service(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `ServiceNode`.
 async fn connect(get: Get) -> Result<Response, ApiError> {
+    // Run the read anyway, so that the response has an index and blocking queries work.
     get.serve_with::<ServiceNodes>(&get.service_request()?, |_| Ok(json::EMPTY_LIST.into()))
         .await
 }

@@ -92,6 +92,7 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
 async fn overview(get: Get) -> Result<Response, ApiError> {
     let (app, context) = (&get.app, &get.context);
     let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
+    // Servers of a remote datacenter are members of the WAN pool only.
     let members = || app.control.members(app.api.is_remote(context));
     let respond = |overview: &Overview<'_>, meta| {
         Ok(get.with_read_headers(json::body_response(json::to_vec(overview)?), meta))
@@ -117,12 +118,14 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     });
     let row = row.await.map_err(ApiError::from_read)?;
     let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
+    // Failover targets and voters are not part of the replicated state, so they are added here.
     app.api
         .resolve_failover_targets(context, &mut overview.failing_over)
         .await;
     let members = members();
     let voters = app.api.voters(context, &members).await?;
     let failed = members.iter().filter(|member| {
+        // The WAN pool also contains the servers of other datacenters.
         let is_here = member
             .tags
             .get("dc")

@@ -48,6 +48,7 @@ async fn datacenters(
 /// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
     let response = if has_segment(&get.query)? {
+        // Run the read anyway, so that the response has an index and blocking queries work.
         get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into()))
             .await?
     } else {
@@ -122,6 +123,7 @@ async fn update(
     ApiJson(body): ApiJson<CoordinateUpdate<'static>>,
 ) -> Result<StatusCode, ApiError> {
     let (datacenter, location) = body.validate()?;
+    // `?dc` takes precedence over the datacenter in the body.
     context.datacenter = context.datacenter.or(datacenter);
     app.api.write(&context, Update(location)).await?;
     Ok(StatusCode::OK)

@@ -88,6 +88,7 @@ async fn fire(
     let filter = |name| query.get(name).unwrap_or_default();
     let [node, service, tag] = ["node", "service", "tag"].map(filter);
     let event = Event::new(&name, &payload, node, service, tag)?;
+    // This agent is not in a remote datacenter's LAN pool, so a server there broadcasts the event.
     if app.api.is_remote(&context) {
         let payload = event.encode();
         app.api.write(&context, EventFire { name, payload }).await?;
@@ -115,12 +116,14 @@ async fn list(
     query: Query,
 ) -> Result<Response, ApiError> {
     let name_filter = query.get_non_empty("name");
+    // Computed once, so that events with other names do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(&context);
     let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
     let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
+        // Clone the list, so that the channel's lock is not held across the wait.
         let events = recent.borrow_and_update().clone();
         let matching = events
             .iter()
@@ -145,6 +148,7 @@ async fn list(
                 }
                 next = tokio::time::timeout_at(deadline, next) => timed_out = next.is_err(),
             }
+            // Look again even after a timeout: the response is then the current list.
             continue;
         }
         let matching: Vec<_> = matching

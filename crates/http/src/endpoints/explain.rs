@@ -41,6 +41,7 @@ async fn explain(
     Context(context): Context,
     query: Query,
 ) -> Result<Response, ApiError> {
+    // The explanation is about this agent's own DNS server, so it cannot be forwarded.
     app.api.require_local(&context)?;
     let name = query.get("name").unwrap_or_default();
     let record_type = query.get_non_empty("type").unwrap_or("A");
@@ -57,6 +58,7 @@ async fn explain(
         runtime.block_on(explainer.explain(&question))
     });
     let mut explanation = job.await?;
+    // Only a client agent tracks known servers; a server's catalog already has the timestamps.
     if app.api.known_servers().is_some() {
         // The timestamps are optional: explaining must also work while no server responds.
         let added = add_check_times(&app, context, &mut explanation);
@@ -80,6 +82,7 @@ async fn add_check_times(
         include_unreachable: true,
         ..ServiceRequest::default()
     };
+    // Ignore the caller's `?index` and consistency: this read must neither block nor need a leader.
     let context = RequestContext {
         consistency: Consistency::Stale,
         index: None,
@@ -92,6 +95,7 @@ async fn add_check_times(
         .ok()?;
     let times = result.encode(&app.encode_limiter, |rows| {
         let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
+        // Check IDs are only unique within a node.
         let times = checks.map(|it| ((it.node.into(), it.id.into()), time(&it.since)));
         times.filter(|(_, time)| time.is_some()).collect()
     });

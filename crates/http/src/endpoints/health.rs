@@ -49,6 +49,7 @@ async fn checks(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `HealthCheck`.
 async fn state(get: Get) -> Result<Response, ApiError> {
+    // Reuse the common parsing of `filter`, `near` and `node-meta`.
     let all = get.datacenter_request()?;
     let request = StateRequest {
         state: get.required_tail("check state")?.into(),

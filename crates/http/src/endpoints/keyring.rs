@@ -57,6 +57,7 @@ struct PoolResponse<'a> {
 impl<'a> PoolResponse<'a> {
     fn new(result: &'a PoolKeys) -> Self {
         let primary_keys = result.primary_keys.iter();
+        // A member that reports no primary key is counted under the empty string.
         let named = primary_keys.filter(|(key, _)| !key.is_empty());
         Self {
             wan: result.wan,
@@ -137,6 +138,7 @@ fn local_only(query: &Query) -> Result<bool, ApiError> {
 fn relay_factor(text: &str) -> Result<u8, ApiError> {
     let number: i64 = text.parse().map_err(|_| {
         ApiError::bad_request(format!(
+            // Imitates Consul, which passes on the error text of Go's `strconv`.
             "Bad request: Error parsing relay factor: strconv.Atoi: parsing {}: invalid syntax",
             quote_truncated(text)
         ))
@@ -237,6 +239,7 @@ impl App {
         let results = self
             .query_keyring(token, operation, change_options(query)?)
             .await?;
+        // Across datacenters, the operator needs to know where a failed change did take effect.
         let has_remote = results
             .iter()
             .any(|it| it.datacenter != *self.api.datacenter());
@@ -251,6 +254,7 @@ impl App {
         operation: &KeyOperation,
         options: KeyQueryOptions,
     ) -> Result<Vec<PoolKeys>, ApiError> {
+        // Only servers are members of the WAN pool.
         if !self.control.description().server {
             let text = "keyring operations must run against a server node";
             return Err(ApiError::internal(text));

@@ -56,6 +56,7 @@ async fn read(get: Get) -> Result<Response, ApiError> {
         ..KeyRequest::default()
     };
     let response = if query.has("keys") {
+        // Consul also accepts this misspelling.
         let separator = query.get("separator").or_else(|| query.get("seperator"));
         let result = get.read::<kv::ListKeys>(&ListKeysRequest {
             prefix: prefix.into(),
@@ -89,6 +90,7 @@ fn list_response(
     may_be_empty: bool,
 ) -> serde_json::Result<Response> {
     let mut rows = rows.peekable();
+    // Consul returns 404 rather than an empty list.
     if rows.peek().is_none() && !may_be_empty {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
@@ -147,6 +149,7 @@ async fn write(
         ..KeyRecord::default()
     };
     let succeeded = apply(&app, &context, verb, entry).await?;
+    // A bare `false` does not say whether the lock is held or only delayed. The header does.
     if verb == Verb::Lock
         && !succeeded
         && let Some(remaining) = app.api.time_left(&context, &key).await.into_values().next()
@@ -175,6 +178,7 @@ async fn delete(
     PathTail(key): PathTail,
 ) -> Result<Json<bool>, ApiError> {
     let conditions = [("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)];
+    // Other flags count by presence, but `?recurse=false` must not delete a whole tree.
     let recurse_disabled = query.get("recurse").and_then(parse_bool) == Some(false);
     let verb = select_verb(&query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
     let entry = KeyRecord {
@@ -194,11 +198,13 @@ async fn apply(
     verb: Verb,
     entry: KeyRecord<'_>,
 ) -> Result<bool, ApiError> {
+    // An empty prefix is valid: it deletes every key.
     if entry.key.is_empty() && verb != Verb::DeleteTree {
         return Err(ApiError::bad_request("Missing key name"));
     }
     let name = <&str>::from(verb).into();
     let method = Apply::new(ApplyRequest { entry, verb: name })?;
+    // A write without a condition always reports `true`.
     Ok(app.api.write(context, method).await? || !verb.has_condition())
 }
 

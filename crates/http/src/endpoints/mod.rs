@@ -20,8 +20,8 @@ use herald_api::Resource;
 
 use crate::routes::RouteGroup;
 
-/// The groups of paths; a new one is a line here. A group that does not call methods of the API names
-/// the resource on which its callers need rights.
+/// The endpoint groups. API methods authorize their own callers, so only a group that does not call
+/// them names the resource on which its callers need permission.
 pub(crate) const GROUPS: &[RouteGroup] = &[
     (catalog::routes, None),
     (console::routes, None),

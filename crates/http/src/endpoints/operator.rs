@@ -95,6 +95,7 @@ async fn digest(
     // Called only to reject the request on a client agent.
     app.cluster_servers()?;
     let state = app.api.local_state(&context)?;
+    // Hashing the whole catalog is slow, so it runs off the runtime and under the encode limit.
     let work = move || DigestResponse {
         index: state.applied().0,
         digest: format!("{:016x}", state.digest()),
@@ -139,6 +140,7 @@ impl PeerSelector {
         };
         let mut servers = servers.iter();
         let found = servers.find(|server| match self {
+            // UUIDs are case-insensitive.
             Self::Id(id) => server.id.to_string().eq_ignore_ascii_case(id),
             Self::Address(address) => server.address.to_string() == *address,
         });

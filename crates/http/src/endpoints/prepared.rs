@@ -95,6 +95,7 @@ async fn update(
     PathTail(id): PathTail,
     ApiJson(mut query): ApiJson<PreparedQuery<'static>>,
 ) -> Result<StatusCode, ApiError> {
+    // The ID in the path wins over any in the body.
     query.id = id.into();
     app.api.write(&context, Apply::update(query)?).await?;
     Ok(StatusCode::OK)
@@ -115,7 +116,7 @@ async fn delete(
 
 /// `GET /v1/query/:name/execute?cached`: Executes the prepared query with this name or ID.
 ///
-/// The response has `Service`, `DNS_TIMEOUT` and `Nodes`, which lists instances in the format of
+/// The response has `Service`, `DNS` and `Nodes`, which lists instances in the format of
 /// `/v1/health/service`. Blocking queries are not supported.
 ///
 /// - `near`: Sorts by round-trip time from this node. `_agent` means the agent's own node, and
@@ -130,6 +131,7 @@ async fn delete(
 async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
     let (app, context) = (&get.app, &get.context);
+    // For `?near=_ip`. The first entry is the original client; the others are proxies.
     let forwarded = headers
         .get("x-forwarded-for")
         .and_then(|all| all.to_str().ok()?.split(',').next()?.trim().parse().ok());
@@ -158,6 +160,7 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
         ..ExecuteRequest::default()
     };
     let consistency = get.reported_consistency();
+    // Copied out here, because the encoder may run on another thread and cannot borrow `app`.
     let local_dc = app
         .api
         .translates_wan_addresses()

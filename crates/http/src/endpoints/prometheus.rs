@@ -63,11 +63,13 @@ impl<'a> TargetGroup<'a> {
         let health = health(&row);
         let node = row.node.unwrap_or_default();
         let service = row.service.unwrap_or_default();
+        // An instance without its own address is reached at its node's address.
         let host = if service.address.is_empty() {
             &node.address
         } else {
             &service.address
         };
+        // An IPv6 address needs brackets before the port.
         let target = if host.contains(':') {
             format!("[{host}]:{}", service.port)
         } else {

@@ -87,6 +87,7 @@ impl ApiBody for SessionBody {
 )]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     match &field.node.value {
+        // As in Consul: nobody means a lock-delay of less than a microsecond.
         Value::Number(number) if number.as_u64().is_some_and(|it| it < SECONDS_THRESHOLD) => {
             Some(number.as_u64().map(Duration::from_secs))
         }
@@ -99,8 +100,10 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
 fn read_session(bytes: &[u8]) -> Result<SessionBody, ApiError> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
+    // The reader treats `null` as a missing field, which would bring back the default check.
     if let Value::Object(entries) = &mut body.value {
         for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
+            // Matches `Checks`, `NodeChecks` and `ServiceChecks`.
             if entry.key.to_ascii_lowercase().ends_with("checks") {
                 entry.node.value = Value::List(Vec::new());
             }
@@ -198,6 +201,7 @@ async fn renew(
     let method = Renew::new(SessionRequest::new(require_id(&id)?))?;
     let reply = app.api.write(&context, method).await?;
     let reply: RenewReply<'_> = reply.decode().map_err(MethodError::from)?;
+    // An empty reply means the session is gone. Clients rely on the 404 to learn that.
     match reply.sessions.filter(|it| !it.is_empty()) {
         Some(sessions) => Ok(Json(sessions).into_response()),
         None => Err(ApiError::not_found(format!(

@@ -89,6 +89,7 @@ async fn transact(
         operations,
         ..TxnRequest::default()
     };
+    // A read-only transaction is sent like a write, but its consistency travels in the request.
     let reply = if writes {
         app.api.write(&context, Apply::new(request)?).await?
     } else {
@@ -96,6 +97,7 @@ async fn transact(
         request.options.require_consistent = context.consistency == Consistency::Consistent;
         app.api.write(&context, ReadOnly::new(request)?).await?
     };
+    // The reply is still encoded, so estimate its row count from its size.
     let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
     // If encoding is rejected, the error must not prompt the client to repeat the transaction.
     let responded = app
@@ -137,6 +139,9 @@ fn respond(reply: &Encoded, writes: bool) -> Result<Response, ApiError> {
     if reply.errors.is_some_and(|errors| !errors.is_empty()) {
         *response.status_mut() = StatusCode::CONFLICT;
     } else {
+        // Results can be large, so they count against the response budget. The error must then say
+        // whether the transaction wrote. A function pointer cannot capture `writes`, hence two
+        // closures.
         response.extensions_mut().insert(if writes {
             OverBudget(|reason| results_unavailable(true, reason).into())
         } else {

@@ -172,6 +172,7 @@ fn limits(config: &Config) -> String {
 
 fn describe(operation: &Operation, named: &Named) -> Json {
     let path = operation.path().replace(['{', '}'], "");
+    // Skip the empty segment and `v1`. The next one is the group, which becomes the tag.
     let words = path.split('/').skip(2).collect_vec();
     let mut described = json!({
         "operationId": format!("{}-{}", operation.method.to_lowercase(), words.join("-")),
@@ -185,6 +186,7 @@ fn describe(operation: &Operation, named: &Named) -> Json {
     }
     if let Some(kind) = &operation.body {
         let content = schemas::content(kind, named);
+        // A raw body, such as a KV value, may be empty.
         described["requestBody"] = json!({"content": content, "required": kind != "bytes"});
     }
     described
@@ -207,6 +209,7 @@ fn parameters(operation: &Operation) -> Vec<Json> {
         .response
         .as_ref()
         .is_some_and(|kind| kind != "text");
+    // Every JSON response supports `?pretty`.
     let shared = shared.chain(is_json.then_some("pretty")).map(|name| {
         let is_known = pairs(PARAMETERS).any(|(known, _)| known == name);
         assert!(is_known, "{name} is not among the shared parameters");
@@ -236,6 +239,7 @@ fn responses(operation: &Operation, named: &Named) -> Json {
             responses[status]["description"] = reason.into();
         }
     }
+    // Applied last, so that an operation's own description of a status replaces the shared one.
     for (status, reason) in &operation.errors {
         responses[status]["description"] = reason.as_str().into();
     }

@@ -5,8 +5,8 @@
 //!
 //! Further sentences.
 //!
-//! - `colour` (required): A query parameter of this operation alone.
-//! - `X-Consul-Colour`: A header of its answer.
+//! - `colour` (required): A query parameter specific to this operation.
+//! - `X-Consul-Colour`: A response header.
 //!
 //! Body: `ThingBody`.
 //! Answer: list of `Thing`.
@@ -57,6 +57,7 @@ impl Operation {
             let comment = comment
                 .map(|line| line.trim_start_matches('/').trim())
                 .join("\n");
+            // The line after the comment shows whether the handler takes a `Get`.
             let signature = lines.next().unwrap_or_default();
             all.extend(Self::parse(&comment, signature));
         }
@@ -72,6 +73,7 @@ impl Operation {
 
     fn parse(comment: &str, signature: &str) -> Option<Self> {
         let (head, text) = comment.strip_prefix('`')?.split_once("`:")?;
+        // Any comment that does not start with a method and a `/v1` path is not an operation.
         let (method, target) = head.split_once(' ').filter(|it| it.1.starts_with("/v1"))?;
         let mut names = target.split(['?', '&']).map(str::to_owned);
         let path = names.next()?;

@@ -34,6 +34,7 @@ impl BodyBudget {
     /// Creates a budget of `max_bytes` bytes.
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self(Arc::new(Semaphore::new(
+            // `Semaphore::new` panics above this.
             max_bytes.min(Semaphore::MAX_PERMITS),
         )))
     }
@@ -48,6 +49,7 @@ pub(crate) fn validate_length(
     BodyLimits { max_bytes, .. }: BodyLimits,
     metrics: &HttpMetrics,
 ) -> Result<(), ApiError> {
+    // A chunked body declares no length; `collect` enforces the limit on it as it arrives.
     let declared = headers
         .get(CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
@@ -76,6 +78,7 @@ pub(crate) async fn read(
     collected.await.unwrap_or_else(|_| {
         metrics.record_limit_hit(Limit::BodyTime);
         let text = format!("request body did not arrive within {:?}", limits.timeout);
+        // The rest of the body is unread, so the connection cannot be reused.
         Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text).with_connection_close())
     })
 }
@@ -89,6 +92,7 @@ where
     if rest.is_end_stream() {
         return true;
     }
+    // Closing the connection is cheaper than reading that much.
     if rest.size_hint().lower() > MAX_DISCARD_BYTES as u64 {
         return false;
     }
@@ -129,6 +133,7 @@ async fn collect(
             let found = format!("more than {}", limits.max_bytes);
             return Err(too_large(&found, limits.max_bytes));
         }
+        // Fail rather than wait: requests that each hold part of the budget could block each other.
         reserve(&mut permit, budget, data.len()).ok_or_else(|| {
             metrics.record_limit_hit(Limit::BodyMemory);
             let text = "too many request bodies are being read, try again";

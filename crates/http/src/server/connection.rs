@@ -54,6 +54,7 @@ impl Phase {
 
     /// Records that the whole request has arrived.
     fn mark_received(&self) {
+        // A late poll of the body must not move an idle connection back to serving.
         if self.get() == RECEIVING {
             self.set(SERVING);
         }
@@ -91,6 +92,7 @@ pub(crate) struct RequestBody<B> {
 impl<B: HttpBody> RequestBody<B> {
     /// Wraps `body` and reports its completion to `phase`.
     pub(crate) fn new(body: B, phase: Arc<Phase>) -> Self {
+        // A request without a body is never polled, so it is complete already.
         if body.is_end_stream() {
             phase.mark_received();
         }
@@ -247,6 +249,7 @@ impl<S> TimeoutStream<S> {
         let (duration, limit) = match phase {
             IDLE => (self.timeouts.idle, Limit::IdleTime),
             HEADER => (self.timeouts.header, Limit::HeaderTime),
+            // No read timeout during a request: a blocking query may take minutes.
             _ => {
                 self.read_timer = None;
                 return Poll::Pending;
@@ -276,6 +279,7 @@ impl<S> TimeoutStream<S> {
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
+        // Any progress resets the timer, so a slow reader may take as long as it needs.
         if result.is_ready() {
             self.write_timer = None;
             return result;
@@ -297,6 +301,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // The socket is at EOF, so only the timer or the end of the response matters now.
         if self.half_closed.is_some() {
             return self.check_half_closed(context);
         }
@@ -357,6 +362,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
 /// size.
 pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let rest = async {
+        // Send FIN first, so that the client sees the end of the response and closes its side.
         stream.shutdown().await?;
         let mut rest = stream.take(MAX_LINGER_BYTES);
         tokio::io::copy(&mut rest, &mut tokio::io::sink()).await

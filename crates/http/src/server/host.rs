@@ -54,6 +54,7 @@ impl HostPolicy {
     /// write.
     pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> Result<(), ApiError> {
         let host = request_host(request)?;
+        // Only loopback is protected: other addresses are legitimately reached under any DNS name.
         if let Some(host) = host.as_ref().map(Authority::host)
             && local.to_canonical().is_loopback()
             && !self.is_trusted(host)
@@ -70,6 +71,7 @@ impl HostPolicy {
 
     /// Returns whether `host` is safe from DNS rebinding.
     fn is_trusted(&self, host: &str) -> bool {
+        // An IP literal involves no DNS lookup. IPv6 literals come in brackets.
         let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
         if bare.unwrap_or(host).parse::<IpAddr>().is_ok() {
             return true;
@@ -94,6 +96,7 @@ impl HostPolicy {
         let headers = request.headers();
         if headers.contains_key(SEC_FETCH_SITE) {
             let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
+            // `none` is a request by the user. `same-site` is not enough: it includes other ports.
             if sites.all(|site| site == "same-origin" || site == "none") {
                 return Ok(());
             }
@@ -138,6 +141,7 @@ fn normalize(host: &str) -> String {
 fn request_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
     let mut fields = request.headers().get_all(HOST).iter();
     let field = match (fields.next(), fields.next()) {
+        // `Host` is optional before HTTP/1.1.
         (None, _) if request.version() < Version::HTTP_11 => return Ok(None),
         (None, _) => return Err(ApiError::bad_request("request has no Host field")),
         (Some(field), None) => field,

@@ -48,6 +48,8 @@ impl LocalHostnames {
         let mut cache = self.cache.lock();
         let (_, names) = match &mut *cache {
             Some(known) if now - known.0 < CACHE_TTL => known,
+            // Loading under the lock makes concurrent requests wait, rather than each read the
+            // file.
             old => old.insert((now, self.load())),
         };
         names.contains(name)
@@ -92,6 +94,7 @@ fn local_names(hosts_file: &str) -> impl Iterator<Item = String> {
 
 /// Returns whether `ip` belongs to this machine. The kernel only allows binding to local addresses.
 fn is_local_address(ip: IpAddr) -> bool {
+    // Binding to `0.0.0.0` always succeeds, and block lists map foreign names to it.
     ip.is_loopback() || (!ip.is_unspecified() && UdpSocket::bind((ip, 0)).is_ok())
 }
 

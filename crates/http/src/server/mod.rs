@@ -65,15 +65,18 @@ pub(crate) async fn listen(
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
         let error = |source| StartError::Listen { address, source };
+        // An inherited socket has kept its queue across the restart, so no connection is refused.
         let listener = match sockets.take_tcp(address) {
             Some(listener) => listener
                 .set_nonblocking(true)
                 .and_then(|()| TcpListener::from_std(listener)),
+            // Hand a newly bound socket to systemd, for the next restart.
             None => TcpListener::bind(address)
                 .await
                 .inspect(|listener| sockets.store(listener)),
         };
         let listener = listener.map_err(error)?;
+        // Differs from `address` if that has port 0.
         let bound = listener.local_addr().map_err(error)?;
         listeners.push((bound, listener));
     }
@@ -91,6 +94,7 @@ pub(crate) fn serve(
 ) {
     let server = Arc::new(Server {
         clients,
+        // Rejected connections hold file descriptors too, so keep them to a fraction of the limit.
         rejection_permits: Arc::new(Semaphore::new(
             MAX_PENDING_REJECTIONS
                 .min(config.max_connections / 4)
@@ -131,6 +135,7 @@ impl Server {
                 Ok((stream, client)) => self.admit(stream, client),
                 Err(error) => {
                     tracing::warn!("http cannot accept a connection: {error}");
+                    // The error is likely to persist, and retrying immediately would spin.
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -172,9 +177,11 @@ impl Server {
         if self.rejection_log.should_log(client) {
             tracing::warn!(%client, "rejected an HTTP connection: {text}; {hint}");
         }
+        // During a flood, close without a response rather than run out of file descriptors.
         let Ok(permit) = Arc::clone(&self.rejection_permits).try_acquire_owned() else {
             return;
         };
+        // Written by hand: the request is never parsed, so this connection does not reach hyper.
         let raw_response = format!(
             "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nRetry-After: 1\r\n\
              Connection: close\r\nContent-Length: {}\r\n\r\n{text}",
@@ -198,6 +205,7 @@ impl Server {
             .max_headers(self.config.max_header_fields)
             .max_header_size(self.config.max_header_bytes)
             .max_buf_size(self.config.max_header_bytes.max(MIN_BUFFER_BYTES))
+            // Like Go, send `X-Consul-Index` rather than `x-consul-index`.
             .title_case_headers(true);
         builder
     }
@@ -232,6 +240,8 @@ impl OpenConnection {
         let timed_stream =
             TimeoutStream::new(stream, Arc::clone(&phase), timeouts, server.metrics.clone());
         let service = service_fn(|request: Request<Incoming>| {
+            // The guard moves into the response body, so the idle timeout starts only once that is
+            // sent.
             let guard = phase.start_request();
             let request = request.map(|body| RequestBody::new(body, Arc::clone(&phase)));
             Box::pin(async move {
@@ -260,9 +270,11 @@ impl OpenConnection {
             }
         };
         match result {
+            // hyper has already sent the 431.
             Err(error) if error.is_parse_too_large() => {
                 server.metrics.record_limit_hit(Limit::Header);
             }
+            // An I/O error or a timeout. Only a header timeout gets a response.
             Err(error) if !error.is_parse() => {
                 let mut timed_stream = connection.into_parts().io.into_inner();
                 timed_stream.send_timeout_response().await;
@@ -282,6 +294,7 @@ async fn handle_request(
     local: IpAddr,
 ) -> Response<Body> {
     let timer = metrics::RequestTimer::start(request.method(), request.uri());
+    // Take a second handle to the body now, because the router consumes the request.
     let (rest, is_read) = (request.body().share(), request.method().is_safe());
     let mut response = if let Err(error) = server.host_policy.check(&request, local) {
         error.into_response()
@@ -321,6 +334,7 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
         return Some(ApiError::bad_request(text).into_response());
     }
     let mut target = match clean(path) {
+        // `/v1/kv` redirects to `/v1/kv/`.
         _ if Some(path) == KV_PREFIX.strip_suffix('/') => KV_PREFIX.to_owned(),
         // A client that followed the redirect would overwrite a different key, or turn its write
         // into a GET.
@@ -332,6 +346,7 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
         Cow::Owned(target) => target,
         Cow::Borrowed(_) => return None,
     };
+    // Preserve the query, or the redirected request would mean something else.
     if let Some(query) = uri.query() {
         target.push('?');
         target.push_str(query);
@@ -347,6 +362,7 @@ pub(crate) fn moved_permanently(method: &Method, target: &str) -> Response<Body>
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
     response.headers_mut().insert(LOCATION, location);
+    // The same body as Go's `http.Redirect`.
     if *method == Method::GET {
         let link = format!(
             "<a href=\"{}\">Moved Permanently</a>.\n\n",

@@ -16,6 +16,7 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
         None => (inner, false),
     };
     let is_clean = |segment: &str| !segment.is_empty() && dot_count(segment) == 0;
+    // Fast path: almost every path is clean, and needs no allocation.
     if path == "/" || (path.starts_with('/') && segments.split('/').all(is_clean)) {
         return Cow::Borrowed(path);
     }
@@ -25,6 +26,7 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
             _ if segment.is_empty() => {}
             0 => kept.push(segment),
             1 => {}
+            // At the root, `..` has nothing to remove and is dropped.
             _ => drop(kept.pop()),
         }
     }
@@ -56,6 +58,7 @@ fn dot_count(segment: &str) -> usize {
         rest = rest.get(length..).unwrap_or_default();
         count += 1;
     }
+    // `...` is an ordinary name.
     if count > 2 { 0 } else { count }
 }
 

@@ -80,6 +80,8 @@ impl ResponseBudget {
                 .with_retry_after(),
             }
         })?;
+        // Tie the reservation to the bytes rather than the body, because hyper drops the body
+        // before it has written them all.
         let (parts, body) = response.into_parts();
         let collected = body.collect().await;
         let collected = collected.map_err(|error| ApiError::internal(error.to_string()))?;

@@ -27,6 +27,7 @@ fn path(field: &mut Field<'_>) -> Option<String> {
         _ if !text.bytes().all(is_allowed) => {
             field.reject("a path may have letters, digits, '-', '_' and '/'")
         }
+        // Either would collide with the API's routes.
         None | Some(&"v1") => field.reject("the path must be neither / nor below /v1/"),
         Some(_) => Some(format!("/{}/", segments.join("/"))),
     }

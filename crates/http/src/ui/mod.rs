@@ -1,7 +1,10 @@
 //! Serves the web console: embedded static files, and a `plain` page for browsers without
 //! JavaScript.
 //!
-//! The files are served without a build step. They contain no data, so they need no token.
+//! The files in `files/` are served as written, without a build step; start reading at `main.js`.
+//! They contain no data, so they need no token. A new file needs an entry in `FILES`, and a test
+//! holds all of them to 40 kB gzipped. `.ci/run` checks them with `tsc`; format them with
+//! `prettier --print-width 120`.
 //!
 //! **Invariant**: every link and redirect is relative, so the console works under any proxy prefix.
 //! **Invariant**: the content security policy allows no inline script or style, and no other host.
@@ -55,6 +58,7 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let path = config.path.as_str();
     let bare = path.trim_end_matches('/');
     if !enabled {
+        // Route the paths anyway, so that a visitor learns how to enable the console.
         let disabled = async || ApiError::not_found(DISABLED_MESSAGE);
         return routes
             .read("/", async || "herald agent")
@@ -62,6 +66,7 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
             .read_prefix(path, disabled);
     }
     let redirect = |target: String| async move |method: Method| moved_permanently(&method, &target);
+    // Redirect targets are relative, so `/a/ui` redirects to `ui/`.
     let last = bare.rsplit('/').next().unwrap_or_default();
     let console = Arc::new(Console {
         config: config.clone(),
@@ -102,6 +107,7 @@ impl Console {
         }
         match translate_consul_path(name, datacenter) {
             Some(route) => {
+                // Climb back to the console's root, where the route becomes the fragment.
                 let up = "../".repeat(name.matches('/').count());
                 moved_permanently(&Method::GET, &format!("./{up}#/{route}"))
             }
@@ -110,6 +116,8 @@ impl Console {
     }
 
     fn load(&self, datacenter: &str) -> Vec<Asset> {
+        // The content security policy forbids inline scripts, so the settings are embedded in the
+        // HTML as data.
         let settings = json!({
             "root": "../".repeat(self.config.path.matches('/').count() - 1),
             "datacenter": datacenter,
@@ -151,6 +159,7 @@ impl Asset {
             (ETAG, &self.etag),
         ];
         let cached_tags = request.get(IF_NONE_MATCH).and_then(|it| it.to_str().ok());
+        // The header may list several tags.
         if cached_tags.is_some_and(|tags| tags.contains(&self.etag)) {
             (StatusCode::NOT_MODIFIED, headers).into_response()
         } else if accepts_gzip(request) {
@@ -166,7 +175,9 @@ impl Asset {
 /// console.
 fn translate_consul_path(path: &str, local_datacenter: &str) -> Option<String> {
     let segments: Vec<_> = path.split('/').collect();
+    // The number of leading segments to retain. The rest name tabs of Consul's UI.
     let segment_count = match segments.as_slice() {
+        // A single segment could also be a missing file, so only the local datacenter is accepted.
         [datacenter] | [datacenter, ""] if *datacenter == local_datacenter => 1,
         [_, page, ..] if !CONSUL_PAGES.contains(page) => return None,
         [_, "overview", ..] => 1,

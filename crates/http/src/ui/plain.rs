@@ -45,6 +45,7 @@ pub(super) async fn page(
     query: Query,
     uri: Uri,
 ) -> Result<Response, ApiError> {
+    // A stale read, so that the page also works without a leader.
     let context = RequestContext {
         token,
         consistency: Consistency::Stale,
@@ -64,6 +65,7 @@ pub(super) async fn page(
         members: app.control.members(false),
     };
     let stopping_error = |_| ApiError::internal("agent is stopping").with_retry_after();
+    // Rendering walks the catalog, which may be large, so keep it off the async workers.
     let html = tokio::task::spawn_blocking(move || page.render())
         .await
         .map_err(stopping_error)?;
@@ -123,6 +125,7 @@ impl Page {
             .filter(|entry| self.matches_filter(entry.name.as_str()));
         let row = |entry: &Arc<ServiceEntry>| {
             let health = match budget.checked_sub(entry.len()) {
+                // Over budget: show unknown health, to bound the cost of one page.
                 None => [const { String::new() }; 3].map(|_| "?".to_owned()),
                 Some(rest) => {
                     budget = rest;
@@ -200,6 +203,7 @@ impl Page {
                 escape_html(&member.name),
                 SocketAddr::new(member.address, member.port).to_string(),
                 member.status.as_str().to_owned(),
+                // Servers have the gossip role `consul`.
                 escape_html(if role == "consul" { "server" } else { "client" }),
             ]
         };
@@ -249,6 +253,7 @@ fn table(title: &str, headings: &[&str], mut rows: impl Iterator<Item = Vec<Stri
     for name in headings {
         append(&mut head, format_args!("<th>{name}</th>"));
     }
+    // Count the remaining rows for the heading.
     let total = shown + rows.count();
     append(
         &mut html,

@@ -81,6 +81,7 @@ fn decide(
     let alone = BTreeMap::from([(local.id, local.peer.clone())]);
     let others = candidates(local, members);
     if local.bootstrap {
+        // This may be a rebuilt host. Bootstrapping before the join would create a second cluster.
         if others.is_empty() && local.has_join_addresses && discovering {
             return Decision::Wait("the servers that it is to join".to_owned());
         }
@@ -96,6 +97,7 @@ fn decide(
     if u32::try_from(present).unwrap_or(u32::MAX) < expected {
         return Decision::Wait(format!("{expected} servers, {present} here"));
     }
+    // Servers that lost their logs must not replace a cluster that still exists.
     if let Some(wait) = check_peers(&others, responses) {
         return wait;
     }
@@ -115,6 +117,7 @@ fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<
     let expected = local.bootstrap_expect;
     others.iter().find_map(|other| {
         let name = &other.peer.name;
+        // A server without `bootstrap_expect` accepts any count.
         if other.expect != 0 && other.expect != expected {
             let theirs = other.expect;
             Some(format!(
@@ -195,6 +198,7 @@ impl<M: MemberSource> Driver<M> {
         let mut status = self.raft.subscribe_status();
         let mut seen = None;
         loop {
+            // Mark both as seen first, so that a change during the evaluation triggers another one.
             changes.borrow_and_update();
             status.borrow_and_update();
             let delay = match self.evaluate().await {
@@ -209,6 +213,7 @@ impl<M: MemberSource> Driver<M> {
                     }
                 }
                 Decision::Misconfigured(conflict) => {
+                    // Any other decision restarts the settle time.
                     seen = None;
                     self.log_once(conflict, |text| tracing::error!("cannot bootstrap: {text}"));
                     POLL_INTERVAL
@@ -234,6 +239,7 @@ impl<M: MemberSource> Driver<M> {
     /// Decides from scratch, querying other servers as needed.
     async fn evaluate(&self) -> Decision {
         let members = self.members.members();
+        // Responses are not cached across evaluations, since a peer may join a cluster at any time.
         let mut responses = BTreeMap::new();
         loop {
             let discovering = clock::now() < self.discovery_deadline;

@@ -106,8 +106,10 @@ impl<M: MemberSource> Duty for Reconciler<M> {
         let reap_from = clock::now() + self.config.interval;
         let mut backoff = MIN_BACKOFF;
         self.verifier = Verifier::default();
+        // Gossip from before this leadership may stem from a partition, so verify it more strictly.
         self.verifier.distrust(&self.members.members());
         loop {
+            // Mark as seen first, so that a change during the round triggers another one.
             changes.borrow_and_update();
             let (shortest, longest) = match self.reconcile(clock::now() >= reap_from).await {
                 Ok(removed) => {
@@ -130,6 +132,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
                 }
             };
             let until = clock::now() + longest;
+            // Always wait the minimum, so that a burst of changes is handled in one round.
             tokio::time::sleep(shortest).await;
             tokio::select! {
                 () = tokio::time::sleep_until(until) => {}
@@ -184,6 +187,7 @@ impl<M: MemberSource> Reconciler<M> {
         let voters = status.servers.iter().filter(|server| server.voter);
         let is_silent = voters.count() > 1 && self.members.is_isolated();
         let just_isolated = self.isolation.observe(is_silent);
+        // Without the failed members in the list, their nodes stay as they are.
         if self.isolation.is_active() {
             let others = members.iter();
             let others = others.filter(|member| member.status != MemberStatus::Failed);
@@ -195,6 +199,7 @@ impl<M: MemberSource> Reconciler<M> {
                  as failed (does its port get through, over TCP and UDP?)"
             );
         }
+        // While isolated, the list is incomplete, so a missing member proves nothing.
         let reap = reap && !self.isolation.is_active();
         let was_member = |name: &NodeName| reap && self.members.was_member(name.as_str());
         let plan = plan::plan(&self.config, &members, &state, &was_member);
@@ -202,6 +207,7 @@ impl<M: MemberSource> Reconciler<M> {
             tracing::warn!("member {name:?} gets no node: its name is not a valid node name");
         }
         let removed = removals(&plan.operations, &state);
+        // Release the snapshot before waiting for the commit.
         drop(state);
         self.propose(&plan.operations).await?;
         for entry in &removed {
@@ -286,6 +292,8 @@ fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
     while !rest.is_empty() {
         let mut length = 0;
         for node_operations in rest.chunk_by(same_node) {
+            // The first node is always taken, even if it exceeds the limit alone, so the loop
+            // advances.
             if length > 0 && length + node_operations.len() > MAX_OPERATIONS {
                 break;
             }

@@ -66,6 +66,7 @@ impl Verifier {
         let last = |member: &Member| self.pings.get(&member.name).map(|ping| ping.0);
         let due: Vec<_> = (members.iter().copied())
             .filter(|member| last(member).is_none_or(|last| last + PING_INTERVAL <= now))
+            // `None` sorts first, so members that were never pinged take priority.
             .k_smallest_by_key(MAX_PINGS, |member| last(member))
             .collect();
         let mut pings = Vec::new();
@@ -75,6 +76,7 @@ impl Verifier {
         for (member, has_answered) in due.iter().zip(join_all(pings).await) {
             let ping = self.pings.entry(member.name.clone()).or_insert((now, 0));
             *ping = (now, if has_answered { 0 } else { ping.1 + 1 });
+            // Gossip was wrong about this member once, so one lost ping no longer confirms it.
             if has_answered {
                 self.distrusted.insert(member.name.clone());
             }
@@ -84,10 +86,12 @@ impl Verifier {
 
     /// Returns how many consecutive pings `member` must miss before its absence is confirmed.
     fn misses_needed(&self, member: &Member, catalog: &Catalog) -> u32 {
+        // Without a node, the absence changes nothing in the catalog.
         let Some(entry) = member.name.parse().ok().and_then(|it| catalog.node(&it)) else {
             return 0;
         };
         let has_left = member.status == MemberStatus::Left;
+        // Already critical, so there is nothing to confirm.
         if !has_left && entry.has_failed() {
             0
         } else if self.distrusted.contains(&member.name) {

@@ -61,11 +61,13 @@ pub(super) fn plan(
             continue;
         };
         let Ok(name) = member.name.parse::<NodeName>() else {
+            // Such a member would get no node anyway, so its name deserves no warning.
             if !matches!(presence, Presence::Untouched) {
                 plan.invalid_names.push(member.name.clone());
             }
             continue;
         };
+        // Node names ignore case while member names do not, so two members can share one node.
         let before = presences.get(&name).map_or(0, Presence::rank);
         if presence.rank() >= before {
             // `insert` would keep the old spelling of an equal key.
@@ -74,6 +76,7 @@ pub(super) fn plan(
         }
     }
     let own = config.node.name.clone();
+    // An entry for the leader's own name protects its node from being reaped as unknown.
     presences.entry(own).or_insert(Presence::Untouched);
     let planner = Planner {
         config,
@@ -107,6 +110,7 @@ fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presenc
         _ if !(has_node && is_local_dc) => Presence::Untouched,
         MemberStatus::Alive if own => Presence::Alive(member, config.node.id),
         MemberStatus::Alive => Presence::Alive(member, tags::node_id(member)),
+        // Gossip that the leader itself has failed or left is ignored.
         MemberStatus::Failed if !own => Presence::Failed,
         MemberStatus::Left if !own => Presence::Left,
         _ => Presence::Untouched,
@@ -149,6 +153,8 @@ impl Planner<'_> {
     fn plan_absent(&self, was_member: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
         for (name, presence) in &self.presences {
             let entry = self.catalog.node(name);
+            // A renamed machine's old name fails or leaves, but `plan_alive` moves its node
+            // instead.
             let Some(entry) = entry.filter(|entry| !self.is_renamed(entry)) else {
                 continue;
             };
@@ -162,6 +168,7 @@ impl Planner<'_> {
         }
         let unknown = |entry: &&Arc<NodeEntry>| {
             let name = &entry.node.name;
+            // A node without `serfHealth` is an external one, and is never reaped.
             let has_health = entry.check(&self.alive.id).is_some();
             has_health
                 && !self.presences.contains_key(name)
@@ -180,9 +187,12 @@ impl Planner<'_> {
             let Presence::Alive(member, id) = presence else {
                 continue;
             };
+            // Of several members with one ID, only the owner uses it; the others get a node without
+            // an ID.
             let id = id.filter(|id| self.owners.get(id) == Some(name));
             match self.catalog.node(name) {
                 None => operations.push(self.add(name, member, id)),
+                // Remove the placeholder, so that the rename can take its name.
                 Some(entry) if self.is_placeholder(entry, id) => {
                     operations.push(deregister(entry));
                     operations.push(self.add(name, member, id));
@@ -223,6 +233,7 @@ impl Planner<'_> {
         let stored = entry
             .instance(&id_of_service)
             .map(|stored| &*stored.service);
+        // The member is no longer a server. A `consul` service that a user registered stays.
         if wanted.is_none() && stored.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), id_of_service);
             operations.push(Operation::Deregister(service));

@@ -42,7 +42,7 @@ const WRITE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A pool in which this server runs fast probes.
 pub trait ProbingPool: MemberSource + Clone {
-    /// Sends the fast probe an input, like [`Pool::witness`].
+    /// Sends the fast probe an input, like [`Pool::fast_probe`].
     fn send_probe_input(&self, input: FastProbeInput) -> impl Future<Output = ()> + Send;
 
     /// Subscribes to the pool's verdicts, as [`Pool::subscribe_reachability`] does.
@@ -69,6 +69,7 @@ pub fn start_reachability(
     closed: broadcast::Receiver<IpAddr>,
     tasks: &Tasks,
 ) {
+    // Subscribe before any task starts, so that no verdict is missed.
     let verdicts = pool.verdicts();
     tasks.spawn(report_disconnects(
         pool.clone(),
@@ -86,6 +87,7 @@ pub fn start_reachability(
         reader,
         raft,
     };
+    // Every server writes its verdicts; only the review is a leader's duty.
     tasks.spawn(marker.clone().write_verdicts(verdicts));
     marker.clone().start(&marker.raft, tasks);
 }
@@ -98,7 +100,9 @@ async fn report_disconnects(
 ) {
     while let Some(addresses) = next_batch(&mut closed).await {
         tokio::time::sleep(delay).await;
+        // A dual-stack listener reports IPv4 peers as mapped addresses.
         let addresses: HashSet<_> = addresses.iter().map(IpAddr::to_canonical).collect();
+        // Several agents may share an address, so report all of them.
         for member in pool.members().iter() {
             if addresses.contains(&member.address.to_canonical()) {
                 let name = member.name.as_str().into();
@@ -123,6 +127,7 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
     async fn lead(&mut self) {
         let mut damping = FlapDamping::default();
         loop {
+            // One more review after the last mark is cleared tells `damping` and the pool about it.
             if self.reader.catalog().unreachable_count() > 0 || damping.has_unreachable() {
                 self.review(&mut damping).await;
             }
@@ -131,6 +136,7 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
     }
 
     async fn step_down(&mut self) {
+        // Stop probing: the next leader watches the marked nodes.
         self.pool
             .send_probe_input(FastProbeInput::Watch(Vec::new()))
             .await;
@@ -171,6 +177,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
             };
             if is_settled {
                 settled.insert(name.clone(), false);
+                // A node that is held down is not probed, so no ack can clear its mark yet.
             } else if damping.may_return(name, now) {
                 awaited.push(name.as_str().into());
             }
@@ -242,6 +249,7 @@ async fn next_batch<T: Clone>(receiver: &mut broadcast::Receiver<T>) -> Option<V
             Err(RecvError::Closed) => return None,
         }
     };
+    // Take only what is queued now, so that a busy sender cannot prolong the batch.
     let others = (0..receiver.len()).filter_map(|_| receiver.try_recv().ok());
     Some(std::iter::once(first).chain(others).collect())
 }

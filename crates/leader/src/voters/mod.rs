@@ -59,6 +59,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             let Status {
                 servers, last_log, ..
             } = &*status;
+            // No other change is allowed until the joint configuration has been left.
             if status.joint_consensus {
                 let reason = "the change that another leader had begun is finished";
                 apply_change(raft, MembershipChange::LeaveJoint, reason).await;
@@ -79,6 +80,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
                     (backoff * 2).min(MAX_BACKOFF)
                 };
                 tokio::time::sleep(backoff).await;
+                // Plan again from the new membership, so that only one change is in flight.
                 continue;
             }
             if !plan.probes.is_empty() {
@@ -91,6 +93,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             } else {
                 POLL_INTERVAL
             };
+            // Always wait the minimum, so that a burst of gossip is handled in one round.
             tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
@@ -123,6 +126,8 @@ impl RejectionLog {
                     tracing::warn!("servers: {text}");
                     self.last_logged.insert(text, now);
                 }
+                // Announce the suppression once per window. These rejections are not recorded, so
+                // they are logged later.
                 count if count == MAX_REJECTIONS_PER_MINUTE + 1 => {
                     tracing::warn!("servers: more were rejected; they will be logged next minute");
                 }

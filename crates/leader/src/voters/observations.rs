@@ -57,6 +57,7 @@ impl ContactHistory {
                     .and_then(|it| it.matched)
                     .as_ref()
                     .is_some_and(is_within_lag);
+            // The stabilization time must be unbroken, so any lag or silence restarts it.
             if !is_caught_up {
                 self.caught_up_since.remove(&id);
             }
@@ -115,6 +116,7 @@ impl ProbeCache {
     /// Probes a bounded number of these endpoints, those with the fewest failures first.
     pub(super) async fn probe(&mut self, raft: &Raft, endpoints: BTreeSet<Endpoint>) {
         let mut endpoints: Vec<_> = endpoints.into_iter().collect();
+        // Break ties randomly, so that no endpoint is starved by the limit.
         endpoints.sort_by_cached_key(|endpoint| {
             let before = self.0.get(endpoint);
             (
@@ -130,6 +132,7 @@ impl ProbeCache {
         };
         let answers = join_all(endpoints.into_iter().map(call)).await;
         let now = clock::now();
+        // Retain expired entries for a while, since their failure count drives the backoff.
         self.0
             .retain(|_, call| now < call.expires_at + PROBE_BACKOFF[1]);
         for (endpoint, answer) in answers {
@@ -139,6 +142,7 @@ impl ProbeCache {
 
     fn record(&mut self, endpoint: Endpoint, result: Option<Identity>, now: Instant) {
         let before = self.0.remove(&endpoint).map_or(0, |call| call.failures());
+        // Any member can advertise new endpoints, so the cache needs a bound.
         if self.0.len() >= MAX_ENDPOINTS {
             self.0.pop_first();
         }

@@ -158,12 +158,14 @@ impl Planner<'_> {
         for server in self.servers {
             let id = server.id;
             let entries = || self.alive().filter(move |seen| seen.id == id);
+            // Gossip may list an ID twice. While one entry matches the log, nothing has moved.
             if entries().any(|seen| seen.peer == server.peer) {
                 continue;
             }
             for seen in entries() {
                 let Peer { name, address } = &seen.peer;
                 let old_address = &server.peer.address;
+                // The leader needs no proof of its own address.
                 if seen.id != self.own.id {
                     let Some(identity) = self.identity_at((seen.id, *address), plan) else {
                         continue;
@@ -196,10 +198,12 @@ impl Planner<'_> {
                 let mut seen = self.gossip.iter();
                 seen.any(|seen| seen.id == server.id && seen.status == status)
             };
+            // A server that rejoined under another name is both left and alive.
             if !has_status(MemberStatus::Left) || has_status(MemberStatus::Alive) {
                 continue;
             }
             let name = &server.peer.name;
+            // Any member can gossip a leave, so ask the server itself unless it is already silent.
             if self.silent_for(server.id) < DEAD_AFTER {
                 plan.recheck_soon = true;
                 let identity = self.identity_at((server.id, server.peer.address), plan);
@@ -248,6 +252,7 @@ impl Planner<'_> {
         let count = self.voters().count();
         let mut dead: Vec<_> = self.voters().filter(|it| self.is_dead(it)).collect();
         let dying = |it: &Server| !self.is_dead(it) && self.silent_for(it.id) > Duration::ZERO;
+        // A silent voter becomes dead by time alone, without any gossip event.
         plan.recheck_soon |= self.voters().any(dying);
         let surplus = if count.is_multiple_of(2) { 1 } else { 2 };
         let rules = self.own.autopilot;
@@ -313,6 +318,7 @@ impl Planner<'_> {
                 ));
                 continue;
             }
+            // A rebuilt machine has a new ID under the old name. Wait until the old server is dead.
             let same_named = |it: &&Server| same_name(&it.peer, &seen.peer) && !self.is_dead(it);
             if let Some(old) = self.servers.iter().find(same_named) {
                 plan.recheck_soon = true;
@@ -337,6 +343,8 @@ impl Planner<'_> {
                 }
                 continue;
             };
+            // A server that was removed from this cluster still has its log, and may return with
+            // it.
             let is_returning =
                 identity.relation == ClusterRelation::SameCluster && identity.peer == seen.peer;
             if !is_returning && identity.relation != ClusterRelation::NoCluster {
@@ -365,10 +373,13 @@ impl Planner<'_> {
         };
         let learners: Vec<_> = self.servers.iter().filter(may_vote).collect();
         let alive = self.voters().filter(|server| !self.is_dead(server)).count();
+        // An even number of voters tolerates no more failures than one fewer, but needs a larger
+        // quorum.
         let wanted = if alive.is_multiple_of(2) { 1 } else { 2 };
         if learners.len() < wanted {
             return None;
         }
+        // Learners become stable by time alone, without any gossip event.
         plan.recheck_soon = true;
         let stable = learners.iter().filter(|server| {
             let record = self.observations.get(&server.id);

@@ -120,6 +120,7 @@ impl Core {
             self.limit_outputs(now);
         }
         self.apply_plan(now, plan);
+        // Saved checks of services from files could not be restored until now.
         self.finish_restore(now);
         Ok(())
     }
@@ -144,6 +145,7 @@ impl Core {
             }
             plan.services.insert(id, (Arc::new(service), checks));
         }
+        // Services first, because standalone checks may refer to them.
         let mut standalone = Vec::with_capacity(definitions.checks.len());
         for Located {
             location,
@@ -164,6 +166,8 @@ impl Core {
         plan: &mut Plan,
         standalone: Vec<(&str, CheckId, CheckDefinition)>,
     ) -> Result<(), FilesError> {
+        // Collect all requests before assigning, so that a generated ID never takes one that is
+        // requested later.
         let mut ids = CheckIdAllocator::default();
         for (service, (_, checks)) in &plan.services {
             for id in checks.keys() {
@@ -231,6 +235,7 @@ impl Core {
             None if check.name.is_empty() => return Err(RegisterError::CheckName),
             None => check.name.parse()?,
         };
+        // A service that only the previous files defined does not count: this load removes it.
         if let Some(service) = &check.service_id
             && !plan.services.contains_key(service)
             && !self.is_registered_over_http(service)
@@ -266,6 +271,8 @@ impl Core {
     }
 
     fn check_limits(&self, plan: &Plan) -> Result<(), FilesError> {
+        // Count the state after the load: the new files plus the HTTP registrations that survive
+        // it.
         let over_http = self.state.services.keys();
         let over_http = over_http
             .filter(|id| self.is_registered_over_http(id) && !plan.services.contains_key(*id));
@@ -322,6 +329,8 @@ impl Core {
                 .collect(),
             standalone_checks: plan.checks.keys().cloned().collect(),
         };
+        // Swap before removing or adding anything, because check types and journal records depend
+        // on it.
         let before = std::mem::replace(&mut self.files, files);
         // They may have been registered over HTTP until now, and must then leave the journal.
         plan.services
@@ -338,10 +347,12 @@ impl Core {
         }
         for id in before.nested_checks.iter().chain(&before.standalone_checks) {
             if !defined.contains(id) {
+                // An error means that it was already removed, with its service or over HTTP.
                 drop(self.deregister_check(id));
             }
         }
         for (id, (service, mut checks)) in plan.services {
+            // A standalone check overrides a nested one with the same ID.
             checks.retain(|check, _| !plan.checks.contains_key(check));
             let same = before.services.get(&id) == Some(&service);
             self.put_service(now, service, checks, same);
@@ -385,6 +396,7 @@ impl Core {
         check: CheckDefinition,
         service: Option<&Arc<Service>>,
     ) {
+        // A check stores its service's name and tags, so a change of those replaces it too.
         let same = self.state.check(&id).is_some_and(|present| {
             *present.definition == check
                 && present.check.check_type == self.files.type_of(&id, &check)

@@ -13,6 +13,7 @@ pub(super) fn service_registered(before: Option<&Service>, service: &Service) {
     if before.is_none() {
         tracing::info!(service = %id, name, "service registered");
     }
+    // Warn once per name, not on every repeated registration.
     if before.is_some_and(|before| before.name == service.name) || is_dns_label(name) {
         return;
     }

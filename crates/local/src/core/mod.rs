@@ -112,9 +112,11 @@ impl Core {
         let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
+        // Last step that can fail, so a rejected registration changes nothing.
         for other in self.plan_moves(&checks)? {
             self.move_check(now, &other);
         }
+        // From now on it is an HTTP registration, which a reload leaves alone.
         self.files.forget(&service.id, checks.keys());
         definition::add_tagged_addresses(&mut service);
         let (id, service) = (service.id.clone(), Arc::new(service));
@@ -204,6 +206,7 @@ impl Core {
         let Some(local) = self.state.check(id) else {
             return Err(UnknownCheck { id: id.to_string() });
         };
+        // IDs compare case-insensitively, so use the stored spelling.
         let id = local.check.id.clone();
         self.remove_check(&id);
         self.mark_check_dirty(id);
@@ -242,6 +245,7 @@ impl Core {
                 Timer::DrainHold(id) if self.expiring_drains.contains(&id) => {
                     self.end_maintenance(id);
                 }
+                // No registration came during the hold time, so the drain lasts until the next one.
                 Timer::DrainHold(_) => {}
             }
         }
@@ -265,6 +269,7 @@ impl Core {
             return;
         };
         let actions = machine.handle(now, CheckInput::Timer);
+        // A timer only produces a report when a TTL expires.
         if let Some(report) = actions.report {
             tracing::warn!(check = %id, "check missed its TTL");
             self.record_result(now, id, report);
@@ -290,6 +295,7 @@ impl Core {
     fn admit_service(&self, service: &Service) -> Result<(), RegisterError> {
         let limit = self.limits.max_services;
         self.validate_service(service)?;
+        // Replacing an existing service is allowed at the limit.
         if self.state.service(&service.id).is_none() && self.state.services.len() >= limit {
             return Err(RegisterError::TooMany {
                 what: "services",
@@ -387,6 +393,7 @@ impl Core {
             }
             None => {
                 let mut machine = CheckMachine::new(now, limits, definition.status);
+                // After a restart, resume with the saved result instead of the initial status.
                 if let Some(saved) = self.unsaved.take_saved_report(&id) {
                     let report = machine.restore(now, saved.report, saved.until);
                     (status, output) = (report.status, report.output);
@@ -430,6 +437,8 @@ impl Core {
             return;
         };
         let status_differs = before.status != report.status;
+        // Checks start out critical, so a first failure is not a status change but is still worth
+        // logging.
         if status_differs || (is_first && report.status == Status::Critical) {
             log::status_changed(id, &report);
         }
@@ -442,6 +451,7 @@ impl Core {
         let delay = self.limits.check_update_interval;
         if status_differs || is_first || delay == Duration::ZERO {
             self.mark_check_dirty(id.clone());
+            // Do not reset a running timer, or an output that keeps changing would never be synced.
         } else if !self.is_output_deferred(id) {
             self.timers
                 .set(&Timer::Output(id.clone()), now.checked_add(delay));
@@ -480,6 +490,7 @@ impl Core {
 
     fn mark_check_dirty(&mut self, id: CheckId) {
         self.generation += 1;
+        // This sync includes the latest output, so a deferred one is no longer needed.
         self.timers.set(&Timer::Output(id.clone()), None);
         self.pending.add_check(id);
     }

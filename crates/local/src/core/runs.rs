@@ -99,6 +99,7 @@ impl Core {
     /// not discoverable, also runs as soon as [`FirstRunLimiter`] allows. An alias only reads state, so
     /// it starts immediately.
     pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, mechanism: &CheckKind) {
+        // A run in flight belongs to the previous definition.
         self.run_queue.cancel(id);
         let interval = mechanism.interval().unwrap_or_default();
         let delay = match mechanism {

@@ -100,6 +100,7 @@ impl Event {
         if EVENT_PREFIX.len() + event.name.len() + event.encode().len() > MAX_EVENT_BYTES {
             return Err(EventError::Length);
         }
+        // Compile only to validate: every receiver would otherwise drop the event silently.
         event.filters()?;
         Ok(event)
     }
@@ -135,9 +136,11 @@ impl Event {
                 "sf" => reader.string()?.clone_into(&mut event.service_filter),
                 "tf" => reader.string()?.clone_into(&mut event.tag_filter),
                 "v" => event.version = reader.unsigned()?,
+                // Skip fields of later versions.
                 _ => reader.skip()?,
             }
         }
+        // `try_parse` also accepts other notations, from which clients would derive another index.
         match Uuid::try_parse(id) {
             Ok(id_read) if id.len() == ID_CHARACTERS => Ok(Self {
                 id: id_read,
@@ -167,6 +170,7 @@ impl Event {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.payload.len());
         let id = self.id.to_string();
+        // Split around `p`, the only binary field, so that the keys are written in Consul's order.
         let before = [
             ("ID", id.as_str()),
             ("n", &self.name),
@@ -176,6 +180,7 @@ impl Event {
         let is_given = |(_, text): &&(&str, &str)| !text.is_empty();
         let texts = before.iter().chain(&after).filter(is_given).count();
         let mut writer = Writer::new(&mut out);
+        // The extra entry is `v`, which is always written.
         writer.map(texts + usize::from(!self.payload.is_empty()) + 1);
         for (key, text) in before.iter().filter(is_given) {
             writer.key(key).string(text);

@@ -91,6 +91,7 @@ async fn receive_loop(
                 recent_sender.send_modify(|recent| *recent = push_bounded(recent, event));
             }
             Ok(None) => {}
+            // The broadcast channel is bounded, and events are best effort.
             Err(RecvError::Lagged(missed)) => {
                 tracing::warn!(
                     missed,
@@ -108,6 +109,7 @@ fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
         return None;
     }
     let (event, filters) = decode(user_event)
+        // Debug level only, since any member of the pool can send invalid events.
         .inspect_err(
             |error| tracing::debug!(name = %user_event.name, "ignoring an invalid event: {error}"),
         )

@@ -97,6 +97,7 @@ impl Journal {
             .as_ref()
             .is_some_and(|content| content.damaged.is_empty() && !content.torn);
         let content = content.unwrap_or_default();
+        // Save the damaged lines first, because the rewrite below drops them.
         quarantine(&path, &content.damaged)?;
         // Rewrite a new, torn or damaged file, so that appends start after a valid line.
         let (file, length) = if is_intact {
@@ -135,6 +136,7 @@ impl Journal {
             let source = io::Error::other("an earlier write has left it in an unknown state");
             return Err(FileError::new("write", &self.path, source));
         }
+        // Encode everything first, so that the batch takes one write and one sync.
         let mut text = Vec::new();
         for line in lines {
             record::write(line, &mut text);
@@ -149,6 +151,7 @@ impl Journal {
             }
         });
         if let Err(source) = synced {
+            // Cut off a partial write, or the next line would be appended to it.
             self.poisoned |= self.file.set_len(self.valid_len).is_err();
             return Err(FileError::new("write", &self.path, source));
         }
@@ -198,6 +201,7 @@ fn read(bytes: &[u8], kind: JournalKind) -> Result<Content, u32> {
             match serde_json::from_slice::<Header>(line) {
                 Ok(header) if header.version > VERSION => return Err(header.version),
                 Ok(header) if header.herald == kind.name => {}
+                // A bad header does not invalidate the other lines, which have their own checksums.
                 Ok(_) => content.damaged.push((1, line.to_vec(), LineError::Header)),
                 Err(error) => content.damaged.push((1, line.to_vec(), error.into())),
             }
@@ -259,6 +263,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
     let temporary = path.with_extension("new");
     let failed = |source| FileError::new("write", path, source);
     let write = || {
+        // A crash may have left the temporary file behind.
         if let Err(error) = std::fs::remove_file(&temporary)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -269,6 +274,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
             .create_new(true)
             .open(&temporary)?;
         file.write_all(text)?;
+        // Sync before the rename, or a crash could leave an empty file under the real name.
         file.sync_all()?;
         // Open the directory first, so that only its sync can fail after the rename.
         let directory = path.parent().map(File::open).transpose()?;
@@ -276,9 +282,11 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
         Ok((file, directory))
     };
     let (file, directory) = write().map_err(|source| {
+        // Best effort: the next attempt removes it too.
         drop(std::fs::remove_file(&temporary));
         failed(source)
     })?;
+    // The rename is only durable once the directory is synced.
     let dir_synced = directory.map_or(Ok(()), |directory| directory.sync_all());
     Ok((file, dir_synced.map_err(failed)))
 }

@@ -61,6 +61,7 @@ pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
     out.required("weights", (weights.passing, weights.warning));
     out.optional("enable_tag_override", &service.enable_tag_override);
     out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
+    // `rest` is the on-disk name of the passthrough fields.
     out.optional("rest", &rest.map(|rest| BASE64.encode(rest.as_bytes())));
 }
 
@@ -94,6 +95,7 @@ pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Objec
     out.optional("success_before_passing", &check.success_before_passing);
     out.optional("failures_before_warning", &check.failures_before_warning);
     out.optional("failures_before_critical", &check.failures_before_critical);
+    // The key's spelling is part of the file format.
     out.optional("output_octets_max", &check.max_output_bytes);
     if let Some(schedule) = check.mechanism.schedule() {
         out.required("interval", schedule.interval);
@@ -106,6 +108,7 @@ pub(super) fn read_check(
     fields: &mut Fields<'_>,
 ) -> Result<(CheckId, CheckDefinition), DefinitionError> {
     let id = fields.get::<String>("id").parse()?;
+    // The journal's `id` is the current ID. The definition's own ID is the one that was requested.
     fields.alias("asked_id", "ID");
     fields.alias("deregister_after", "DeregisterCriticalServiceAfter");
     fields.alias("output_octets_max", "OutputMaxSize");
@@ -113,11 +116,13 @@ pub(super) fn read_check(
     let mut draft = RawCheck::from_fields(fields);
     draft.is_maintenance = fields.get("maintenance");
     let (it, tls) = (&mut draft.settings, fields.get("tls"));
+    // The journal has a single `tls` flag; only the one for the check's type is used.
     (it.tcp_use_tls, it.grpc_use_tls, it.h2ping_use_tls) = (tls, tls, tls);
     Ok((id, draft.into_definition()?))
 }
 
 fn write_mechanism(mechanism: &CheckKind, out: &mut ObjectWriter<'_>) {
+    // The type name is also the key under which the parser expects the check's target.
     let kind = mechanism.check_type().as_str();
     match mechanism {
         CheckKind::Maintenance => out.required(kind, true),

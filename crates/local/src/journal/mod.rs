@@ -173,11 +173,13 @@ impl JournalFiles {
     /// [`OpenError`].
     pub(super) fn open(data_dir: &Path) -> Result<(Self, JournalContent), OpenError> {
         let directory = data_dir.join("local");
+        // Owner only, since registrations may hold secrets.
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&directory)
             .map_err(|source| FileError::new("write", &directory, source))?;
+        // Lock before opening the journals, because opening may rewrite them.
         let lock = lock(&directory)?;
         let (registrations, lines) = Journal::open(&directory, REGISTRATIONS)?;
         let (checks, states) = Journal::open(&directory, CHECKS)?;
@@ -233,8 +235,11 @@ impl JournalFiles {
         mut lines: Vec<Vec<Record>>,
         snapshot: impl FnOnce() -> Vec<Record>,
     ) -> Result<(), FileError> {
+        // Compact before appending: the snapshot does not contain the new registrations yet.
         if journal.needs_rewrite() {
             let rewritten = journal.rewrite(snapshot());
+            // The old file is still usable unless it is poisoned, in which case the append below
+            // fails.
             if let Err(error) = rewritten {
                 tracing::warn!("cannot compact the journal, will retry: {error}");
             }
@@ -247,6 +252,7 @@ impl JournalFiles {
             return Ok(());
         }
         journal.append(&lines)?;
+        // Only after a successful write, so that the IDs match the file.
         for record in lines.iter().flatten() {
             stored_ids.apply(record);
         }

@@ -12,6 +12,7 @@ use crate::pending::DirtyEntries;
 ///
 /// A service that allows tag overrides adopts the catalog's tags.
 pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {
+    // Adopt first, so that overridden tags do not count as a difference.
     adopt_tags(core, entry);
     let mut differences = DirtyEntries::new(usize::MAX);
     differences.node = entry.is_none_or(|entry| *entry.node != *node);
@@ -25,6 +26,8 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
     for local in state.checks() {
         let id = &local.check.id;
         let stored = entry.and_then(|entry| entry.check(id));
+        // A deferred output is expected to differ; syncing it here would defeat
+        // `check_update_interval`.
         let ignore_output = core.is_output_deferred(id);
         if stored.is_none_or(|stored| !is_same_check(&stored.check, &local.check, ignore_output)) {
             differences.add_check(id.clone());
@@ -33,6 +36,7 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
     let Some(entry) = entry else {
         return differences;
     };
+    // Entries that only the catalog has. Marking an unknown ID as dirty deregisters it.
     for id in entry.instances().map(|instance| &instance.service.id) {
         if state.service(id).is_none() && !id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
             differences.add_service(id.clone());
@@ -47,6 +51,7 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
 }
 
 fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
+    // Collect first, because adopting tags needs the core mutably.
     let overridable: Vec<_> = core
         .state()
         .services()

@@ -49,6 +49,7 @@ impl DeferredEntries {
 
     /// Defers the entries of `operation`, which was rejected with the error `full`.
     pub(super) fn defer(&mut self, operation: &Operation, full: MethodError) {
+        // Only registrations need capacity.
         let Operation::Register(registration) = operation else {
             return;
         };
@@ -84,6 +85,7 @@ impl DeferredEntries {
             *self = Self::new(config);
             return was_logged.then_some(CapacityEvent::Recovered);
         }
+        // Back off once per retry, not for each unrelated round in between.
         if self.retry_at.is_none() {
             self.retry_at = Some(clock::now() + schedule::with_jitter(self.backoff));
             self.backoff = (self.backoff * 2).min(config.max_backoff);

@@ -100,6 +100,8 @@ impl Syncer {
                 () = sleep_until(deferred.retry_at()) => self.shared.core().pending().merge(deferred.take()),
                 () = tokio::time::sleep_until(full_sync_at) => {}
                 () = self.shared.servers_wake.notified() => {
+                    // The random delay keeps all agents from syncing with the new server at the
+                    // same moment.
                     full_sync_at = full_sync_at.min(clock::now() + schedule::server_join_delay());
                     continue;
                 }
@@ -128,6 +130,7 @@ impl Syncer {
                     }
                     self.back_off(backoff).await;
                     backoff = (backoff * 2).min(self.config.max_backoff);
+                    // Retry without waiting for another change.
                     self.shared.sync_wake.notify_one();
                 }
             }
@@ -156,6 +159,8 @@ impl Syncer {
         let (work, state, generation) = self.collect_work(full_sync).await?;
         match self.send_entries(&work, &state, deferred).await {
             Ok(all) => {
+                // Release the callers that wait for this generation, even if some entries were
+                // rejected.
                 self.shared.synced.send_replace(generation);
                 if !all && !full_sync {
                     // The catalog has probably lost the service of a check, which a full sync will
@@ -167,6 +172,7 @@ impl Syncer {
             }
             Err(error) => {
                 let mut core = self.shared.core();
+                // Put everything back. Resending what was already written is harmless.
                 core.pending().merge(work);
                 self.shared.publish(&mut core);
                 Err(error)
@@ -181,7 +187,9 @@ impl Syncer {
         full_sync: bool,
     ) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
         let node = self.shared.node.load_full();
+        // Fetch before taking the pending entries, so that they are not lost if the read fails.
         let catalog = if full_sync {
+            // A stale read spares the leader; an outdated response is corrected by a later sync.
             let context = RequestContext {
                 consistency: Consistency::Stale,
                 ..RequestContext::default()
@@ -244,6 +252,7 @@ impl Syncer {
                 }
             }
         }
+        // Log once per round, not per entry.
         if let Some(denied) = denied {
             tracing::warn!(
                 "this agent lacks permission to sync some of its entries to the catalog: {denied}"
@@ -265,6 +274,8 @@ impl Syncer {
     ) -> Result<Option<MethodError>, MethodError> {
         self.metrics.commands.inc();
         let node = self.shared.node.load();
+        // With `skip_node_update` or a deregistration, nothing else would stop a write to another
+        // machine's node of the same name.
         let own = node
             .id
             .map(|id| Operation::CheckOwnership(node.name.clone(), id));

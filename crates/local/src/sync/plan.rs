@@ -20,6 +20,7 @@ pub(super) fn operations(
     pending: &DirtyEntries,
 ) -> Vec<Operation> {
     let mut operations = Vec::with_capacity(pending.len() + 1);
+    // Only this operation updates the node; all others set `skip_node_update`.
     if pending.node {
         operations.push(register(node, false, None, Vec::new()));
     }

@@ -62,6 +62,7 @@ pub(super) fn with_jitter(duration: Duration) -> Duration {
 /// doubles beyond [`SCALE_THRESHOLD`].
 fn scale_factor(nodes: usize) -> u32 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
+    // This is ceil(log2(nodes)), as in Consul's anti-entropy scaling.
     let doublings = match nodes.checked_next_power_of_two() {
         Some(power) => power.trailing_zeros(),
         None => u64::BITS,

@@ -85,6 +85,7 @@ impl Core {
             return Destination::Local;
         }
         match (status.leader, status.leader_address) {
+            // The log may still name this server as leader after it has lost its majority.
             (Some(leader), Some(address)) if leader != self.id => {
                 Destination::Remote(leader, address)
             }
@@ -112,9 +113,11 @@ impl Core {
         reservation: impl Send + 'static,
     ) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
+        // Reject before appending, so that the caller knows that nothing was applied.
         if self.is_disk_full() {
             return vec![Err(SubmitError::DiskFull); count];
         }
+        // The leader puts the time into the command, since applying one may not read a clock.
         let time = self.timestamps_enabled().then(clock::timestamp);
         let commands = commands.into_iter().map(move |command| match time {
             Some(time) => Proposal(stored::stamp(command, time)),
@@ -146,12 +149,14 @@ impl Core {
             drop(tokio::runtime::Handle::current().spawn(collect));
             return vec![Err(SubmitError::Unknown); count];
         };
+        // If openraft stopped part-way, the remaining commands have an unknown outcome.
         results.resize(count, Err(SubmitError::Unknown));
         results
     }
 
     /// Returns whether this server adds timestamps to commands.
     pub(super) fn timestamps_enabled(&self) -> bool {
+        // Clone the status, so that the rule does not run under the channel's lock.
         let status = Arc::clone(&self.status.borrow());
         self.timestamp_rule.get().is_some_and(|rule| rule(&status))
     }

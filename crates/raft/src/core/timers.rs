@@ -53,6 +53,7 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         heartbeat_interval: scaled(HEARTBEAT_MS, multiplier),
         election_timeout_min: scaled(MIN_ELECTION_MS, multiplier),
         election_timeout_max: scaled(LEASE_MS, multiplier),
+        // A server that returns from a partition must not depose the leader with a higher term.
         enable_pre_vote: Some(true),
         // A leader that hears from no majority for this long stays silent for as long, so that one
         // that can send but not receive does not prevent an election.

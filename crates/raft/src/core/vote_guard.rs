@@ -50,6 +50,8 @@ impl VoteGuard {
             None => fresh,
             Some(marker) if fresh => {
                 File::create(marker)?.sync_all()?;
+                // The marker must be durable before the first entry, or a crash could hide the
+                // loss.
                 sync_parent(marker)?;
                 true
             }
@@ -77,6 +79,7 @@ impl VoteGuard {
     pub(crate) fn may_vote(&self, request: &VoteRequest) -> bool {
         match *lock(&self.state) {
             State::Complete => true,
+            // Index 0 is the bootstrap entry, so such a candidate has never followed a leader.
             State::Incomplete(None) => request.last_log_id.is_none_or(|last| last.index == 0),
             State::Incomplete(Some(_)) => false,
         }
@@ -108,6 +111,7 @@ impl VoteGuard {
         let reliable = committed.filter(|committed| committed.leader_id == vote.leader_id);
         // Keep the first target. This server cannot have lost anything committed after it.
         *target = target.or(reliable);
+        // Without a target, it is not yet known how much may be missing.
         let complete = target.is_some() && local_committed >= *target;
         if complete {
             *state = State::Complete;

@@ -36,6 +36,7 @@ impl CommitFile {
         let mut content = [0; MAX_BYTES];
         let bytes = file.read_at(&mut content, 0)?;
         let content = content.get(..bytes).unwrap_or_default();
+        // The file is never synced, so a torn write is expected and means no hint.
         let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();
         let position = body.and_then(|body| decode(body).ok());
         Ok((Self(file), position))

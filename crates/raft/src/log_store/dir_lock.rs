@@ -27,8 +27,10 @@ impl DirLock {
         let (path, directory) = (directory.join(LOG_FILE), directory.to_owned());
         let io = |source| open_io_error(&path, source);
         let mut builder = DirBuilder::new();
+        // The log holds all replicated state, so only the owner may read it.
         builder.recursive(true).mode(0o700);
         builder.create(&directory).map_err(io)?;
+        // Lock the directory rather than the file, which may not exist yet and gets reopened.
         let lock = File::open(&directory).map_err(io)?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, lock }),

@@ -202,6 +202,7 @@ fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
         builder.set_check_integrity_on_open(true);
         return builder.open(path).map_err(|error| classify(path, error));
     }
+    // A crash during creation must not leave a file that would look corrupt.
     let unfinished = directory.join("log.redb.new");
     match fs::remove_file(&unfinished) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io(error)),
@@ -214,6 +215,7 @@ fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
     let database = database.map_err(|error| classify(path, error))?;
     initialize(&database).map_err(io_error).map_err(io)?;
     fs::rename(&unfinished, path).map_err(io)?;
+    // The rename is durable only once the directory is synced.
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(io)?;
     Ok(database)
@@ -244,6 +246,7 @@ fn scan(
     let mut window = Window::new(metadata, Some(max_recent_bytes));
     let entries = transaction.open_table(ENTRIES);
     let entries = entries.map_err(|error| classify(path, error))?;
+    // Purged entries may still be in the file, since they are removed gradually.
     let rows = entries.range(window.first..);
     let mut found = None;
     for row in rows.map_err(|error| classify(path, error))? {
@@ -260,6 +263,7 @@ fn scan(
         // limit.
         window.set_durable(u64::MAX);
     }
+    // The commit file is only a hint, so use it only as far as the log confirms it.
     let confirmed = committed.and_then(|committed| verify_commit(committed, found, window.last));
     window.metadata.committed = window.metadata.committed.max(confirmed);
     Ok(window)
@@ -285,6 +289,7 @@ fn scan_metadata(transaction: &ReadTransaction, path: &Path) -> Result<LogMetada
     let path = path.to_owned();
     match format {
         Some(FORMAT) => Ok(metadata),
+        // A newer format means a downgrade, not corruption, and has a different remedy.
         Some(found) if found > FORMAT => Err(OpenError::NewerFormat { path, found }),
         Some(found) => Err(corrupt_error(&path, &format!("its format is {found}"))),
         None => Err(corrupt_error(&path, "it has no format version")),
@@ -299,6 +304,7 @@ fn write_transaction(
 ) -> Result<bool, redb::Error> {
     // Immediate durability is the default: one fsync, at the commit.
     let transaction = database.begin_write()?;
+    // The table borrows the transaction, so it must be dropped before the commit.
     let more = {
         let mut entries = transaction.open_table(ENTRIES)?;
         for change in changes {
@@ -348,6 +354,7 @@ fn remove_purged(
     }
     let beyond = entries.range(..keep_from)?;
     let beyond = beyond.map(|row| row.map(|(index, _)| index.value()));
+    // The first index that this round leaves in place, if the limit is reached.
     let boundary = { beyond }.nth(max_removals).transpose()?;
     entries.retain_in(..boundary.unwrap_or(keep_from), |_, _| false)?;
     Ok(boundary.is_some())

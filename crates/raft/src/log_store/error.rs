@@ -69,6 +69,8 @@ pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> OpenError 
     let path = path.to_owned();
     match error.into() {
         redb::Error::DatabaseAlreadyOpen => OpenError::InUse { path },
+        // redb reports a truncated or foreign file as an I/O error of these kinds: that is
+        // corruption.
         redb::Error::Io(source)
             if !matches!(source.kind(), InvalidData | InvalidInput | UnexpectedEof) =>
         {

@@ -6,8 +6,8 @@ use crate::types::{LogId, ServerId, Vote};
 
 use super::record::{RecordError, decode, encode, invalid_field};
 
-/// Declares each metadata value: its key on disk, its field in [`Facts`], and its variant of
-/// [`Metadata`].
+/// Declares each metadata value: its key on disk, its field in [`LogMetadata`], and its variant of
+/// [`MetadataUpdate`].
 macro_rules! facts {
     ($($(#[$doc:meta])* $key:literal $name:ident: $variant:ident($type:ty),)*) => {
         /// The values that the log stores alongside its entries.
@@ -16,7 +16,7 @@ macro_rules! facts {
             $($(#[$doc])* pub(super) $name: Option<$type>,)*
         }
 
-        /// A new value for one field of [`Facts`].
+        /// A new value for one field of [`LogMetadata`].
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub(super) enum MetadataUpdate {
             $($(#[$doc])* $variant($type),)*

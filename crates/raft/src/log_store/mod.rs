@@ -115,6 +115,7 @@ impl LogStore {
             let spawned = tasks.spawn_thread("herald-log", move || writer.run_writer());
             spawned.map_err(OpenError::Thread)?;
             let (stopping, stopped) = (tasks.stopping(), Arc::clone(&shared));
+            // Tell the writer about shutdown, so that it stops waiting for disk space.
             tasks.spawn_draining(async move {
                 let mut status = stopped.subscribe_status();
                 tokio::select! {
@@ -168,6 +169,7 @@ impl LogStore {
     /// Returns the leader, according to this server's vote.
     pub(super) fn leader(&self) -> Option<ServerId> {
         let vote = self.shared().with_window(|log| log.metadata.vote);
+        // A committed vote is one that a majority granted, so its candidate is the leader.
         vote.filter(|vote| vote.committed)
             .map(|vote| vote.leader_id.node_id)
     }
@@ -245,6 +247,7 @@ impl LogStore {
                 Ok(Ok(now)) if *now == LogStatus::DiskFull => {}
                 _ => return Err(error),
             }
+            // openraft treats any storage error as fatal, so wait out a full disk instead.
             let recovered = status.wait_for(|now| *now != LogStatus::DiskFull).await;
             recovered.map_err(io::Error::other)?;
         }
@@ -259,6 +262,7 @@ impl LogStore {
         // Disk reads can be slow, and must not block the runtime.
         let read = tokio::task::spawn_blocking(move || view.entries(range, max_bytes));
         let mut entries = read.await.map_err(io::Error::other)??;
+        // The cached entries follow those that were only on disk.
         entries.extend(recent);
         Ok(entries)
     }
@@ -273,6 +277,7 @@ impl LogStore {
         let chunks = stream::try_unfold((range, validate), move |(range, validate)| async move {
             let entries = self.entries(range.clone(), MAX_READ_BYTES).await?;
             validate(self)?;
+            // An empty chunk ends the stream.
             let remaining = entries.last().map(|last| last.log_id.index + 1..range.end);
             Ok::<_, E>(
                 remaining.map(|remaining| (stream::iter(entries).map(Ok), (remaining, validate))),
@@ -395,6 +400,7 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
         Bound::Excluded(end) => *end,
         Bound::Unbounded => u64::MAX,
     };
+    // An inverted range becomes an empty one.
     start..end.max(start)
 }
 

@@ -110,6 +110,7 @@ pub(super) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, RecordError> {
 /// # Errors
 /// [`RecordError`]: the bytes are corrupt or belong to another index.
 pub(super) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, RecordError> {
+    // Verify first, so that corruption is not misreported as an unknown format or kind.
     let mut body = FieldReader::new(verify_checksum(&index.to_be_bytes(), bytes)?);
     match body.field::<u16>()? {
         FORMAT => {}
@@ -250,12 +251,14 @@ fn encode_membership(
     servers: &Membership<ServerId, Peer>,
     bytes: &mut Vec<u8>,
 ) -> Result<(), RecordError> {
+    // There are two sets of voters during joint consensus, and otherwise one.
     let sets = servers.get_joint_config();
     encode_length("the number of sets of voters", sets.len(), bytes)?;
     for set in sets {
         encode_length("the number of voters", set.len(), bytes)?;
         bytes.extend(set.iter().flat_map(|id| id.0.to_be_bytes()));
     }
+    // All servers follow, including learners, which are in no set.
     encode_length("the number of servers", servers.nodes().count(), bytes)?;
     for (id, peer) in servers.nodes() {
         bytes.extend(id.0.to_be_bytes());
@@ -271,6 +274,7 @@ fn encode_length(
     length: usize,
     bytes: &mut Vec<u8>,
 ) -> Result<(), RecordError> {
+    // Fail rather than truncate, which would write an entry that cannot be read back.
     let short = u16::try_from(length).map_err(|_| RecordError::TooLong { field, length })?;
     bytes.extend(short.to_be_bytes());
     Ok(())
@@ -285,6 +289,7 @@ fn encode_address(address: SocketAddr, bytes: &mut Vec<u8>) {
         SocketAddr::V6(address) => {
             bytes.push(6);
             bytes.extend(address.ip().octets());
+            // A link-local address is unusable without its scope id.
             address.flowinfo().put(bytes);
             address.scope_id().put(bytes);
         }
@@ -295,6 +300,7 @@ fn encode_address(address: SocketAddr, bytes: &mut Vec<u8>) {
 fn decode_membership(
     body: &mut FieldReader<'_>,
 ) -> Result<Membership<ServerId, Peer>, RecordError> {
+    // The counts come from the file, so nothing is allocated from them in advance.
     let mut sets = Vec::new();
     for _ in 0..body.field::<u16>()? {
         let voters = (0..body.field::<u16>()?).map(|_| body.field());
@@ -310,6 +316,7 @@ fn decode_membership(
         let address = decode_address(body)?;
         peers.insert(id, Peer { name, address });
     }
+    // openraft validates the result, for example that every voter is a listed server.
     Membership::new(sets, peers).map_err(|error| RecordError::Membership(error.to_string()))
 }
 

@@ -35,18 +35,21 @@ impl DiskView {
         for row in table.range(range.clone())? {
             let (index, value) = row?;
             let index = index.value();
+            // The log is contiguous, so a skipped index is corruption.
             if index != expected {
                 return Err(corrupt_entry(expected, "it is missing"));
             }
             let entry = decode_entry(index, value.value());
             let entry = entry.map_err(|error| corrupt_entry(index, &error.to_string()))?;
             bytes += approximate_size(&entry);
+            // Always return one entry, or an oversized one could never be replicated.
             if bytes > max_bytes && !entries.is_empty() {
                 return Ok(entries);
             }
             entries.push(entry);
             expected += 1;
         }
+        // The loop sees gaps only between rows, not a missing tail.
         if expected < range.end {
             return Err(corrupt_entry(expected, "it is missing"));
         }

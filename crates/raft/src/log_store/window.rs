@@ -74,6 +74,7 @@ impl Window {
     /// leader wrote them, since others may be about to be overwritten.
     pub(super) fn committed(&self) -> Option<LogId> {
         let (committed, last) = (self.metadata.committed?, self.last?);
+        // Log ids compare by term first, so the index is checked separately.
         if committed.index <= last.index && committed <= last {
             Some(committed)
         } else if committed.leader_id == last.leader_id {
@@ -111,15 +112,18 @@ impl Window {
         if from == self.next {
             return from;
         }
+        // If no entry remains, the log ends at the last purged one.
         self.last = position
             .filter(|_| from > self.first)
             .or(self.metadata.purged);
         while self.next > from {
             self.next -= 1;
+            // The removed range may extend past the cached entries.
             if let Some(entry) = self.recent.pop_back() {
                 self.recent_bytes -= approximate_size(&entry);
             }
         }
+        // The replacement entries must not be evicted before they are written.
         self.durable = self.durable.min(from);
         from
     }
@@ -152,6 +156,7 @@ impl Window {
         let Some(max_recent_bytes) = self.max_recent_bytes else {
             return;
         };
+        // An entry that is not durable exists only here, so it stays even over the limit.
         while self.recent_bytes > max_recent_bytes
             && self.recent_first() < self.durable
             && let Some(entry) = self.recent.pop_front()
@@ -169,6 +174,7 @@ impl Window {
         let recent_first = self.recent_first();
         let on_disk = start..end.min(recent_first).max(start);
         let mut recent = Vec::new();
+        // A limited disk read may stop early, and cached entries after it would leave a gap.
         if on_disk.is_empty() || max_bytes == usize::MAX {
             let skipped = start.saturating_sub(recent_first);
             let length = end.saturating_sub(start.max(recent_first));

@@ -178,6 +178,7 @@ impl Shared {
         state.queue.bytes += bytes;
         state.queue.entries += entries.len();
         if let Some(first) = entries.first() {
+            // Keeps these entries in the window until their own batch is durable.
             state.queue.touch(first.log_id.index);
         }
         self.push(state, LogChange::Append(entries), waiter);
@@ -197,6 +198,8 @@ impl Shared {
         state.ensure_open()?;
         match change(&mut state.window) {
             Some(change) => {
+                // The file has the old entries until this is written, so it must not serve their
+                // indexes.
                 if let LogChange::Truncate(from) = change {
                     state.queue.touch(from);
                 }
@@ -226,6 +229,7 @@ impl Shared {
     /// # Errors
     /// The log is closed. Nothing changed.
     pub(super) fn set_committed(&self, position: LogId) -> io::Result<()> {
+        // Outside the lock, since this is a system call.
         if let Some(disk) = &self.disk {
             disk.commit_file.write(&position);
         }
@@ -235,6 +239,7 @@ impl Shared {
             .window
             .metadata
             .set(MetadataUpdate::Committed(position));
+        // Only the first change starts the delay, so that steady commits cannot postpone the write.
         if self.disk.is_some() && state.commit_dirty_since.is_none() {
             state.commit_dirty_since = Some(clock::monotonic());
             self.work_available.notify_one();
@@ -274,7 +279,9 @@ impl Shared {
                 }
             }
         }
+        // After a failure this keeps the earlier reason.
         self.close("the agent is shutting down", disk);
+        // Published last: subscribers may reopen the file as soon as they see it.
         self.status.send_replace(status);
     }
 
@@ -296,6 +303,7 @@ impl Shared {
                 Err(error) if is_disk_full(&error) => error,
                 Err(error) => return Err(error),
             };
+            // Log once per outage, not on every retry.
             if !waited {
                 tracing::error!(
                     "{error}: this server stores no more writes until disk space is freed; at least {} \
@@ -316,6 +324,7 @@ impl Shared {
     /// `full`.
     fn wait_for_space(&self, disk: &Disk, bytes: u64, full: io::Error) -> io::Result<()> {
         loop {
+            // A full disk must not block shutdown.
             if self.wait_for_close(SPACE_POLL_INTERVAL) {
                 return Err(full);
             }
@@ -323,7 +332,9 @@ impl Shared {
             if free_space(&disk.path).is_ok_and(|available| available < bytes) {
                 continue;
             }
+            // redb accepts no write after a failed one until the file is reopened.
             match disk.reopen() {
+                // Transient: there is no space for the repair yet, or a reader still has a view.
                 Err(error)
                     if is_disk_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => {}
                 Err(error) if is_resource_exhausted(&error) => {}
@@ -356,10 +367,13 @@ impl Shared {
             let committed_at = state
                 .commit_dirty_since
                 .map(|since| since + COMMIT_WRITE_DELAY);
+            // When closing, write the commit index without waiting for its delay.
             let due = committed_at.is_some_and(|at| should_close || at <= now);
+            // A pending purge does not delay closing: it resumes after the next open.
             if !state.queue.changes.is_empty() || due || (state.purge_pending && !should_close) {
                 let batch = (state.take_batch(due), state.window.first);
                 drop(state);
+                // The queue is empty again, so blocked appends can continue.
                 self.capacity_available.notify_waiters();
                 return Some(batch);
             }
@@ -399,6 +413,7 @@ impl Shared {
         };
         disk.close();
         queue.notify(&Err(closed_error(reason)));
+        // Appends that wait for capacity must wake to see the error.
         self.capacity_available.notify_waiters();
     }
 
@@ -407,6 +422,7 @@ impl Shared {
         loop {
             // Register before checking, or a notification in between would be missed.
             let available = self.capacity_available.notified();
+            // In a block, so that the lock is not held across the await.
             {
                 let state = lock(&self.state);
                 state.ensure_open()?;
@@ -419,6 +435,7 @@ impl Shared {
     }
 
     fn push(&self, mut state: Guard<'_>, change: LogChange, waiter: Waiter) {
+        // An in-memory log has nothing to write, so the change is complete.
         if self.disk.is_none() {
             state.queue = Queue::default();
             drop(state);
@@ -446,6 +463,7 @@ impl State {
 
     /// Takes the queued changes, adding the commit index if it is `due`.
     fn take_batch(&mut self, due: bool) -> Queue {
+        // `finish_batch` sets this again if purged entries remain.
         self.purge_pending = false;
         let mut queue = std::mem::take(&mut self.queue);
         if due
@@ -462,6 +480,7 @@ impl State {
 
 impl Queue {
     fn has_capacity(&self, bytes: usize) -> bool {
+        // An empty queue accepts any size, or an oversized append would wait forever.
         self.changes.is_empty()
             || (self.entries < MAX_QUEUED_ENTRIES
                 && self.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES)
@@ -475,6 +494,7 @@ impl Queue {
         for waiter in self.waiters {
             waiter.notify(match result {
                 Ok(()) => Ok(()),
+                // `io::Error` is not `Clone`, so each waiter gets a copy of its kind and message.
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             });
         }

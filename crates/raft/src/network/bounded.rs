@@ -84,6 +84,8 @@ impl WireEntry {
                 let sets = sets.0.into_iter().map(|set| set.0.into_iter().collect());
                 let sets: Vec<BTreeSet<ServerId>> = sets.collect();
                 let peers: BTreeMap<ServerId, Peer> = peers.0.into_iter().collect();
+                // Build it through the constructor, which rejects voters that are not listed
+                // servers.
                 let servers = Membership::new(sets, peers).map_err(|error| error.to_string())?;
                 EntryPayload::Membership(servers)
             }
@@ -112,6 +114,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut deserializer: A) -> Result<Self::Value, A::Error> {
+        // The size hint comes from the peer, so it is not used to preallocate.
         let mut items = Vec::new();
         while let Some(item) = deserializer.next_element()? {
             if items.len() == MAX {

@@ -110,6 +110,7 @@ impl RaftNetworkV2<Types> for Client {
                 Response::Append(response) => response,
                 other => return Err(unexpected_response(&other)),
             };
+            // Each part builds on the previous one, so the rest would be rejected too.
             if last != AppendResponse::Success {
                 break;
             }
@@ -242,6 +243,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                     return Some(Err(error));
                 }
             }
+            // Taking input only with free capacity passes backpressure on to openraft.
             let wants_input = self.has_capacity() && self.parts.is_empty() && self.input.is_some();
             let input = self.input.as_mut().filter(|_| wants_input);
             tokio::select! {
@@ -263,6 +265,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
     }
 
     async fn send(&mut self, request: AppendRequest) -> Result<(), RpcFailure> {
+        // The whole stream uses one connection, since reconnecting could reorder its requests.
         let link = if let Some(link) = &self.link {
             link
         } else {
@@ -270,6 +273,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             self.link.insert(link)
         };
         let previous = request.prev_log_id;
+        // A request without entries confirms the log up to its previous entry.
         let last = request.entries.last().map(RaftEntry::log_id).or(previous);
         let sent = link.send(&Request::Append(request)).await;
         let (bytes, response) = sent.map_err(network_error)?;
@@ -285,6 +289,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 
     /// Interprets the response to the oldest request. Anything but a full success ends the stream.
     fn handle_response(&mut self, response: Result<Response, RpcFailure>) -> AppendOutcome {
+        // Assume the end, so that every early return below stops the stream.
         self.finished = true;
         let Some(sent) = self.in_flight.pop_front() else {
             return Err(network_error("a response without a request"));
@@ -296,6 +301,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                 Ok(Ok(sent.last))
             }
             Response::Append(AppendResponse::PartialSuccess(until)) => {
+                // The requests behind this one assume that all of its entries were accepted.
                 self.finished = until != sent.last;
                 if until > sent.last {
                     return Err(network_error(

@@ -112,6 +112,7 @@ impl Connection {
         loop {
             let has_capacity =
                 self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES;
+            // A partial frame has its own deadline, so the idle timeout does not apply to it.
             let idle = self.in_flight.is_empty()
                 && self.pending_chunks == 0
                 && !reader.has_partial_frame();
@@ -135,6 +136,7 @@ impl Connection {
                 }
                 () = sleep_until(self.idle_deadline), if idle => self.on_idle()?,
             }
+            // Collect everything that is ready, so that the responses share one write.
             while let Some(Some(done)) = self.in_flight.next().now_or_never() {
                 self.finish_request(done)?;
             }
@@ -157,6 +159,8 @@ impl Connection {
             {
                 self.on_idle()?;
             }
+            // Answered here rather than by the node, so that a slow disk does not look like a dead
+            // peer.
             let body = Response::Pong;
             return message::encode_into(&mut self.out, &Envelope { number, body });
         }
@@ -170,6 +174,7 @@ impl Connection {
         if self.peer.purpose == Purpose::Snapshot {
             let body = request;
             self.pending_chunks += 1;
+            // A correct sender waits for acknowledgements, so a full queue is a protocol violation.
             let queued = self.snapshot_requests.try_send(Envelope { number, body });
             return queued
                 .map_err(|_| invalid_data("more parts of a snapshot than may be on their way"));
@@ -179,6 +184,7 @@ impl Connection {
             let mut body = dispatch(&*service, request)
                 .await
                 .unwrap_or_else(|NodeFailure(reason)| Response::Failed(reason));
+            // Join only once the sender's entries were accepted, and before acknowledging them.
             if let Some(cluster) = joining.filter(|_| is_append_success(&body))
                 && service.is_initialized()
                 && let Err(NodeFailure(reason)) = service.join_cluster(cluster).await
@@ -208,11 +214,13 @@ impl Connection {
         let Some(theirs) = self.peer.joining else {
             return Ok(Ok(()));
         };
+        // This server may have joined a cluster since the handshake.
         match self.service.cluster_id() {
             Some(ours) if ours == theirs => self.peer.joining = None,
             Some(_) => return Err(invalid_data("this server has entered another cluster")),
             None => {}
         }
+        // A pre-vote promises nothing, so it does not bind this server.
         let votes = matches!(
             request,
             Request::Vote {

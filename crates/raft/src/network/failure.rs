@@ -13,6 +13,7 @@ pub(super) fn unreachable_error(error: impl std::fmt::Display) -> RpcFailure {
 
 pub(super) fn unexpected_response(response: &Response) -> RpcFailure {
     match response {
+        // As unreachable, so that openraft backs off from a server that has failed.
         Response::Failed(text) => unreachable_error(text),
         _ => network_error("the response does not match the request"),
     }

@@ -60,6 +60,7 @@ impl PeerClient for Forwarder {
         let link = target.link().await?;
         let expected = commands.len();
         let mut pending: Vec<PendingResponse> = Vec::new();
+        // Send all batches before waiting for any, so that they cost one round trip.
         for batch in split_batches(commands) {
             match link.send(&Request::Propose(batch)).await {
                 Ok((_, response)) => pending.push(response),
@@ -78,6 +79,7 @@ impl PeerClient for Forwarder {
                 other => return Err(PeerError::Unknown(describe_unexpected(&other))),
             }
         }
+        // Results are matched to commands by position, so a wrong count makes all of them useless.
         if outcomes.len() != expected {
             let message = format!("{} results for {expected} commands", outcomes.len());
             return Err(PeerError::Unknown(message));
@@ -132,6 +134,7 @@ fn split_batches(commands: Vec<Bytes>) -> Vec<Vec<Proposal>> {
             batches.push(Vec::new());
             capacity = MAX_BATCH_BYTES;
         }
+        // An oversized command leaves no capacity, so it gets a batch to itself.
         capacity = capacity.saturating_sub(bytes);
         if let Some(batch) = batches.last_mut() {
             batch.push(Proposal(command));

@@ -91,6 +91,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Ok(Some(frame));
             }
             self.charge_quota()?;
+            // `None` between messages: an idle connection has no deadline here.
             let deadline = self.deadline();
             self.buffer.reserve(READ_RESERVE_BYTES);
             let read = self.inner.read_buf(&mut self.buffer);
@@ -99,6 +100,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 None => read.await,
             };
             if read? == 0 {
+                // EOF is clean only between messages.
                 let whole = self.buffer.is_empty().then_some(None);
                 return whole.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
             }
@@ -134,6 +136,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 "too many buffered bytes from peers outside the cluster",
             )
         };
+        // Fail rather than wait, so that non-members cannot block each other while holding memory.
         let more = quota.try_reserve(more).ok_or_else(full)?;
         match &mut self.reservation {
             Some(held) => held.merge(more),
@@ -149,6 +152,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         };
         let announced = u32::from_be_bytes(*prefix);
         let bytes = usize::try_from(announced).unwrap_or(usize::MAX);
+        // Reject on the prefix alone, before any of the body is buffered.
         if bytes > self.max_bytes {
             return Err(too_long(bytes, self.max_bytes));
         }
@@ -170,6 +174,7 @@ pub(super) fn append_frame(
 ) -> io::Result<()> {
     let start = out.len();
     let mut whole = std::mem::take(out);
+    // A placeholder for the length, which is known only after encoding.
     whole.extend_from_slice(&[0; PREFIX_BYTES]);
     let mut written = write(whole)?;
     let bytes = written.len() - start - PREFIX_BYTES;

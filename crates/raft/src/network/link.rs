@@ -96,6 +96,7 @@ impl Link {
         metrics: &NetworkMetrics,
         tasks: &Tasks,
     ) -> Self {
+        // The handshake is over, so its small size limit no longer applies.
         reading.max_bytes = super::frame::MAX_FRAME_BYTES;
         let (outgoing, frames) = mpsc::channel(MAX_OUTGOING);
         let shared = Arc::new(Shared {
@@ -104,6 +105,7 @@ impl Link {
             permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             closed: CancellationToken::new(),
         });
+        // Weak, so that the reader task does not keep the writer's queue open.
         let pings = outgoing.downgrade();
         let writer = Arc::clone(&shared);
         tasks.spawn(async move {
@@ -111,6 +113,7 @@ impl Link {
                 () = writer.closed.cancelled() => {}
                 result = write_loop(writing, frames) => drop(result),
             }
+            // Whichever task ends first stops the other and fails the pending calls.
             writer.close();
         });
         let (reader, violations) = (Arc::clone(&shared), metrics.violations.clone());
@@ -161,6 +164,7 @@ impl Link {
             term: body.term(),
             _permit: permit,
         };
+        // `None` means closed: a call registered now would never be failed.
         match &mut *lock(&self.shared.pending) {
             Some(all) => all.insert(number, pending),
             None => return Err(gone()),
@@ -204,6 +208,7 @@ impl Shared {
         max_silence: Duration,
     ) -> io::Result<()> {
         let mut tick = tokio::time::interval(LIVENESS_INTERVAL);
+        // After a stall, one check is enough; a burst of ticks would send a burst of pings.
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut last_heard = clock::now();
         loop {
@@ -241,6 +246,7 @@ impl Shared {
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
         let mut pending = lock(&self.pending);
         let pending = pending.as_mut().and_then(|it| it.remove(&message.number));
+        // A pong, which has already done its job by arriving.
         let Some(pending) = pending else {
             return Ok(());
         };
@@ -262,6 +268,7 @@ impl Shared {
     fn close(&self) {
         self.closed.cancel();
         self.permits.close();
+        // Dropping the senders wakes every waiting caller with an error.
         drop(lock(&self.pending).take());
     }
 }

@@ -240,6 +240,7 @@ pub(super) enum WireOutcome {
 impl From<Outcome> for WireOutcome {
     fn from(outcome: Outcome) -> Self {
         match outcome {
+            // Prefer the early variants, which servers of earlier releases can decode.
             Outcome::Applied { index, replies } if replies.is_empty() => Self::Applied(index.0),
             Outcome::Refused(store::StoreError::Catalog(refusal)) => match refusal {
                 CatalogError::MissingService { node } => Self::MissingService { node },

@@ -107,6 +107,7 @@ impl Network {
 
     /// Returns the connection for heartbeats and votes, which outlives elections.
     fn heartbeat_target(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
+        // Drop only the targets that no client holds, such as those of removed servers.
         if self.heartbeat_targets.len() >= MAX_CACHED_TARGETS {
             self.heartbeat_targets
                 .retain(|_, target| Arc::strong_count(target) > 1);
@@ -114,6 +115,7 @@ impl Network {
         let dialler = &self.dialler;
         let new = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);
         let target = self.heartbeat_targets.entry(id).or_insert_with(new);
+        // A cached target may predate an address change in the log.
         target.set_address(peer.address);
         Arc::clone(target)
     }
@@ -136,6 +138,7 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_heartbeat_client(&mut self, target: ServerId, node: &Peer) -> Client {
         let heartbeats = self.heartbeat_target(target, node);
+        // Heartbeats are empty appends, and must not queue behind entries.
         Client {
             append: Arc::clone(&heartbeats),
             heartbeats,

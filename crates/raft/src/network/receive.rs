@@ -56,6 +56,7 @@ impl SnapshotReceiver {
                 _ => Err("no part of a snapshot".into()),
             };
             let body = received.unwrap_or_else(|text| {
+                // After any failure the sender starts over, so the partial snapshot is useless.
                 if partial.take().is_some() {
                     tracing::warn!("cannot receive the leader's snapshot: {text}");
                 }
@@ -131,6 +132,7 @@ async fn append_chunk(
     partial: &mut Option<Transfer>,
     bytes: ByteString,
 ) -> Result<Response, ReceiveError> {
+    // Moved to the blocking thread, and put back only if the write succeeds.
     let mut transfer = partial.take().ok_or("a part before the beginning")?;
     let write = move || {
         let ByteString(bytes) = bytes;

@@ -52,12 +52,14 @@ pub(super) async fn send_snapshot(
         }
         let sent = link.send(&Request::SnapshotChunk(ByteString(chunk))).await;
         in_flight.push_back(sent.map_err(network_error)?.1);
+        // The receiver's queue is bounded, and it closes a connection that overruns it.
         if in_flight.len() >= MAX_CHUNKS_IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
         {
             wait_for_ack(oldest).await?;
         }
     }
+    // Wait for all chunks first, so that a failed one is reported with its own error.
     for chunk in in_flight {
         wait_for_ack(chunk).await?;
     }

@@ -95,6 +95,7 @@ impl Server {
     }
 
     async fn run(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> Result<(), Rejection> {
+        // Taken before reading, so that silent peers cannot hold an unbounded number of tasks.
         let handshake_permit = self.handshakes.try_acquire(peer.ip());
         let full = |_| Rejection(RejectReason::Crowded, "too many connections".to_owned());
         let handshake_permit = handshake_permit.map_err(full)?;
@@ -108,6 +109,7 @@ impl Server {
                 format!("version {version} of the Raft messages; this server speaks {VERSION}"),
             )),
         };
+        // Send the reason, so that the caller can log why it was rejected.
         if let Err(Rejection(_, text)) = &admitted {
             send_welcome(&mut writer, &Welcome::Rejected(text.clone())).await?;
         }
@@ -119,6 +121,7 @@ impl Server {
         if inbound.purpose.is_handshake_only() {
             return Ok(());
         }
+        // Only an admitted peer may send large messages.
         reader.max_bytes = max_message_bytes(inbound.purpose);
         if !inbound.is_member {
             reader.quota = Some(self.non_member_memory.for_address(inbound.address));
@@ -130,10 +133,12 @@ impl Server {
     /// Builds the handshake response for an admitted caller.
     fn build_welcome(&self, purpose: Purpose) -> std::io::Result<Welcome> {
         let cluster = self.service.cluster_id();
+        // A server that has just voted in a bootstrap must not look free to another cluster.
         let initialized = self.service.is_initialized() || self.voted_cluster.is_bound();
         let Purpose::Identity(challenge) = purpose else {
             return Ok(Welcome::Accepted {
                 id: self.id,
+                // A handshake-only caller has not shown that it knows the cluster id.
                 cluster: cluster.filter(|_| !purpose.is_handshake_only()),
                 initialized,
             });
@@ -173,6 +178,7 @@ impl Server {
     /// Validates the hello and acquires a connection permit for the caller.
     fn admit(&self, hello: &Hello, address: IpAddr) -> Result<InboundPeer, Rejection> {
         let Hello { from, purpose, .. } = *hello;
+        // An address may have been reused by another server since the caller learned it.
         if let Some(to) = hello.to.filter(|to| *to != self.id) {
             let text = format!("this is server {}, not {to}", self.id);
             return Err(Rejection(RejectReason::Target, text));
@@ -181,6 +187,7 @@ impl Server {
             let text = format!("{from} is this server, and no other one");
             return Err(Rejection(RejectReason::Target, text));
         }
+        // By address, not by the claimed id, so that a stranger cannot use up the members' permits.
         let is_member = self.service.is_member(address);
         let limits = if is_member {
             &self.members
@@ -211,6 +218,7 @@ impl Server {
         match (hello.cluster, self.service.cluster_id()) {
             _ if purpose.is_handshake_only() => Ok(None),
             (Some(theirs), Some(ours)) if theirs != ours => {
+                // The message repeats the caller's id, and never reveals ours.
                 let text = format!("this server is in another cluster than {theirs:032x}");
                 Err(Rejection(RejectReason::Cluster, text))
             }
@@ -253,6 +261,7 @@ impl ConnectionHandler for Server {
 fn max_message_bytes(purpose: Purpose) -> usize {
     match purpose {
         Purpose::Log => MAX_FRAME_BYTES,
+        // The largest command, plus space for its envelope.
         Purpose::Asks => MAX_COMMAND_BYTES + (64 << 10),
         Purpose::Heartbeats | Purpose::Snapshot | Purpose::Inquiry | Purpose::Identity(_) => {
             MAX_SHORT_MESSAGE_BYTES

@@ -28,9 +28,11 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     let (mut filling, mut filled) = (part(request.prev_log_id), 0);
     for entry in request.entries {
         let bytes = entry_size(&entry);
+        // A part always takes its first entry, however large.
         if let Some(last) = filling.entries.last()
             && (filled + bytes > MAX_REQUEST_BYTES || filling.entries.len() == MAX_ENTRIES)
         {
+            // Each part continues from the last entry of the one before, as the log check requires.
             let next = part(Some(last.log_id));
             parts.push(std::mem::replace(&mut filling, next));
             filled = 0;
@@ -57,6 +59,7 @@ pub(super) fn is_contiguous(request: &AppendRequest) -> bool {
     let mut previous = request.prev_log_id.map(|id| id.index);
     request.entries.iter().all(|entry| {
         let index = entry.log_id.index;
+        // Without a previous entry, the log must start at index 0.
         let follows = previous.map_or(index == 0, |it| it.checked_add(1) == Some(index));
         previous = Some(index);
         follows

@@ -108,6 +108,7 @@ impl Dialler {
         Ok(Identity {
             relation: match (proven, proof, initialized) {
                 (true, ..) => ClusterRelation::SameCluster,
+                // Only a server with neither a proof nor a log is free to join.
                 (false, None, false) => ClusterRelation::NoCluster,
                 _ => ClusterRelation::OtherCluster,
             },
@@ -131,6 +132,7 @@ impl Dialler {
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
         let ours = *self.cluster.borrow();
         let hello = Hello {
+            // The peer of a handshake-only call is unverified, so it must not learn the cluster id.
             cluster: ours.filter(|_| !purpose.is_handshake_only()),
             from: self.id,
             to,
@@ -232,6 +234,7 @@ impl Target {
     /// # Errors
     /// [`PeerError::NotSent`].
     pub(super) async fn link(self: &Arc<Self>) -> DialOutcome {
+        // In a block, so that the lock is released before the await.
         let mut dialling = {
             let mut slot = lock(&self.state);
             match &*slot {
@@ -241,6 +244,7 @@ impl Target {
                     let (done, dialling) = watch::channel(None);
                     *slot = LinkState::Dialling(dialling.clone());
                     let target = Arc::clone(self);
+                    // In its own task, since the caller's timeout may be shorter than a dial.
                     self.dialler
                         .tasks
                         .spawn(async move { target.dial(&done).await });
@@ -257,6 +261,7 @@ impl Target {
     /// Closes the connection, if there is one, along with its requests in flight.
     pub(super) fn disconnect(&self) {
         let mut slot = lock(&self.state);
+        // A dial in progress is left alone: its callers are waiting for it.
         if let LinkState::Open(_) = *slot {
             *slot = LinkState::Idle;
         }
@@ -276,6 +281,7 @@ impl Target {
             );
             Arc::new(link)
         });
+        // Update the state before waking the callers, so that a retry sees it.
         *lock(&self.state) = match &outcome {
             Ok(link) => LinkState::Open(Arc::clone(link)),
             Err(_) => LinkState::Idle,
@@ -297,10 +303,12 @@ impl Target {
         };
         let proven = async {
             let identity = dialler.identify(self.id, hinted).await.ok()?;
+            // The proof covers the address, which defeats relaying the real server's proof.
             let is_there = identity.relation == ClusterRelation::SameCluster
                 && identity.peer.address == hinted;
             is_there.then_some(hinted)
         };
+        // Race both, so that a moved server is found without waiting for a dial timeout.
         match select(pin!(meet(logged)), pin!(proven)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
             Either::Left((Err(error), proven)) => match proven.await {

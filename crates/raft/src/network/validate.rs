@@ -45,6 +45,7 @@ pub(super) fn validate_request(
     service: &dyn PeerService,
     request: &Request,
 ) -> io::Result<()> {
+    // Lazy, since reading the log position takes a lock that not every request needs.
     let sender = || Validator {
         id: from,
         local: service.log_position(),
@@ -137,6 +138,7 @@ impl Validator {
             )?;
             last = Some(id);
         }
+        // Terms never decrease along a log, so index order and leader order must agree.
         if let (Some(last), Some(commit)) = (last, commit) {
             let ordered = if commit.index > last.index {
                 commit.leader_id >= last.leader_id
@@ -146,6 +148,7 @@ impl Validator {
             let reason = "the commit index is inconsistent with the entries";
             reject_if(!ordered, reason)?;
         }
+        // The ids are ordered, so checking the last one covers the others.
         for id in last.into_iter().chain(commit) {
             let reason = "an entry has a later leader than its sender";
             reject_if(id.leader_id > vote.leader_id, reason)?;

@@ -58,6 +58,7 @@ impl PeerService for Node {
         request: VoteRequest,
         pre_vote: bool,
     ) -> Result<VoteResponse, NodeFailure> {
+        // Before its restart, this server may have granted a lease that has not expired yet.
         if self.no_votes_until.is_some_and(|from| clock::now() < from) {
             return Err(node_failure("this server has started just now"));
         }
@@ -75,6 +76,7 @@ impl PeerService for Node {
             return raft.pre_vote(request).await.map_err(node_failure);
         }
         let response = raft.vote(request).await.map_err(node_failure)?;
+        // An incomplete server votes only in a bootstrap election, so it has lost nothing.
         if response.vote_granted {
             self.core.mark_log_complete();
         }
@@ -102,6 +104,7 @@ impl PeerService for Node {
         };
         let raft = &self.core.openraft;
         let installed = raft.install_full_snapshot(vote, snapshot).await;
+        // openraft may have ignored the snapshot, so free its cached state and temporary file.
         self.snapshots.clear_verified();
         SnapshotStore::discard(&image);
         let installed = installed.map_err(node_failure)?;
@@ -116,6 +119,7 @@ impl PeerService for Node {
         &self,
         request: TransferRequest,
     ) -> Result<TransferResponse, NodeFailure> {
+        // A transfer starts an election, in which a server with an incomplete log must not stand.
         if !self.core.vote_guard.is_complete() {
             return Err(node_failure("this server has yet to get what is committed"));
         }
@@ -132,6 +136,7 @@ impl PeerService for Node {
             }
             SubmitError::Unknown => ProposeError::Deadline { limit },
         };
+        // An oversized entry could never be replicated, so do not rely on the follower's check.
         let size = commands.iter().try_for_each(proposer::validate_size);
         if let Err(too_large) = size {
             return vec![Err(too_large); commands.len()];
@@ -175,6 +180,7 @@ impl PeerService for Node {
     }
 
     fn is_member(&self, address: IpAddr) -> bool {
+        // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
         let is_there = |ip: IpAddr| ip.to_canonical() == address.to_canonical();
         let status = self.core.status.borrow();
         let mut others = status.servers.iter();
@@ -185,6 +191,7 @@ impl PeerService for Node {
 impl Node {
     /// Persists the cluster id, and presents it to other servers from then on.
     pub(super) async fn set_cluster_id(&self, cluster: u128) -> io::Result<()> {
+        // Persist first, so that no id is presented that a crash could lose.
         self.log.set_cluster_id(cluster).await?;
         self.cluster.send_replace(Some(cluster));
         Ok(())

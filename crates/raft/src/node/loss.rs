@@ -50,6 +50,7 @@ impl LossDetector {
             *since = condition.then(|| since.unwrap_or(now));
             since.is_some_and(|since| now >= since + limit)
         };
+        // Both run on every update, so that each timer resets when its condition ends.
         let is_cut_off = persists(&mut self.leaderless_since, is_leaderless, self.grace);
         let is_stuck = persists(&mut self.stalled_since, is_stalled, STALL_TIMEOUT);
         is_cut_off || is_stuck || status.role == Role::Stopped

@@ -49,8 +49,10 @@ impl Node {
                 .await
                 .map_err(change_failed)?;
         }
+        // A bootstrapping server has lost nothing, and must be able to stand for election.
         self.core.mark_log_complete();
         raft.initialize(servers).await.map_err(change_failed)?;
+        // A single server elects itself, so its caller can rely on a leader. Others need votes.
         if is_single {
             let mut status = self.core.status.subscribe();
             let leads = status.wait_for(|status| status.is_leader());
@@ -71,6 +73,7 @@ impl Node {
         let guard = guard.map_err(|_| ChangeError::InProgress)?;
         let core = self.core.clone();
         self.run_change(async move {
+            // Moved into the task, so that the lock is held until the change ends, not the caller.
             let _guard = guard;
             core.change_membership(change).await
         })
@@ -134,6 +137,7 @@ impl Core {
     }
 
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
+        // `retain` keeps a removed voter as a learner, so it is off only for removing voters.
         let (members, retain) = match change {
             MembershipChange::AddLearner(id, _) if !self.can_add(id) => {
                 return Err(too_many_servers());
@@ -181,10 +185,12 @@ impl Core {
             return false;
         };
         let requested = self.openraft.trigger().transfer_leader(successor).await;
+        // openraft has stopped, so this server is no longer the leader.
         if requested.is_err() {
             return true;
         }
         let mut status = self.status.subscribe();
+        // Wait for a known successor, since having no leader may only mean an election.
         let moved = status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.id));
         matches!(timeout(STEP_DOWN_TIMEOUT, moved).await, Ok(Ok(_)))
     }

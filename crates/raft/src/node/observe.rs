@@ -43,6 +43,7 @@ pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
         loss: LossDetector::new(core.timers),
         leader_changes,
     };
+    // Publish once now, so that the status is valid as soon as the start returns.
     observer.refresh();
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
@@ -56,6 +57,7 @@ async fn step_down_while_disk_full(core: Core) {
     // The loop ends when the log drops its sender.
     while { log.wait_for(|now| *now == LogStatus::DiskFull).await }.is_ok() {
         core.step_down().await;
+        // The transfer may have failed, or this server may be elected again, so keep checking.
         tokio::time::sleep(core.timers.max_silence).await;
     }
 }
@@ -65,6 +67,7 @@ async fn compact_by_size(core: Core, told: ApplyProgress) {
     let raft = &core.openraft;
     loop {
         told.compaction_check.notified().await;
+        // A trigger fails only once openraft has stopped.
         if told.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
             return;
         }
@@ -132,6 +135,7 @@ impl Observer {
             }
         }
         self.log_stop_reason().await;
+        // openraft publishes nothing more, so tell subscribers explicitly that it has stopped.
         let mut status = Status::clone(&self.core.status.borrow());
         status.role = Role::Stopped;
         (status.leader, status.leader_address) = (None, None);
@@ -168,10 +172,12 @@ impl Observer {
         let membership = metrics.membership_config.membership();
         let servers = Server::from_membership(membership);
         let now = clock::now();
+        // openraft has its own instant type, so convert through the elapsed time.
         let acked = metrics.last_quorum_acked.map(|acked| acked.elapsed());
         let acked = acked.and_then(|ago| now.checked_sub(ago));
         let is_single = membership.voter_ids().eq([self.core.id]);
         let last_heard = match metrics.state {
+            // A single voter is its own majority, and gets no acknowledgements.
             ServerState::Leader if is_single => Some(now),
             ServerState::Leader => acked,
             _ => *lock(&self.core.last_heard),
@@ -186,7 +192,9 @@ impl Observer {
             ServerState::Leader => (Role::Follower, None),
             state => {
                 let leader = metrics.current_leader;
+                // openraft remembers a leader until the next term, however long it has been silent.
                 let leader = leader.filter(|_| within(self.core.timers.max_silence));
+                // Before bootstrap, openraft calls every server a learner.
                 let is_learner = state == ServerState::Learner && !servers.is_empty();
                 let role = if is_learner {
                     Role::Learner
@@ -239,6 +247,7 @@ impl Observer {
                 && status.joint_consensus == told.joint_consensus
                 && status.log_incomplete == told.log_incomplete
                 && (status.applied == Index::ZERO) == (told.applied == Index::ZERO);
+            // Always store it, so that readers see fresh indexes even without a notification.
             *told = Arc::new(status);
             !same
         });

@@ -48,6 +48,7 @@ impl ReadQueues {
 async fn run_rounds(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<PendingRead>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, MAX_PENDING_READS).await > 0 {
+        // One request serves every read taken above, since all of them arrived before it.
         let index = core.fetch_read_index(consistency).await;
         for sender in waiting.drain(..) {
             // The caller may have been cancelled.
@@ -63,6 +64,7 @@ impl Core {
             Destination::Local => self.read_index(consistency).await,
             Destination::Remote(leader, address) => {
                 let request = self.peer_client.read_index(leader, address, consistency);
+                // Longer than the leader's own timeout, so that its error arrives first.
                 let limit = self.timers.max_silence + Duration::from_secs(1);
                 match timeout(limit, request).await {
                     Ok(Ok(response)) => response,
@@ -112,6 +114,7 @@ impl Node {
             return None;
         }
         let (sender, response) = oneshot::channel();
+        // Any failure falls back to the slow path, which retries and picks the error.
         self.reads.leased.try_send(sender).ok()?;
         let index = response.await.ok()?.ok()?;
         (index <= *self.core.applied.borrow()).then_some(index)
@@ -130,6 +133,7 @@ impl Node {
         let deadline = clock::now() + self.core.hold_timeout;
         loop {
             let (sender, response) = oneshot::channel();
+            // Shed rather than wait, so that pending reads stay bounded.
             queue.try_send(sender).map_err(|error| match error {
                 mpsc::error::TrySendError::Full(_) => FreshnessError::NotReady,
                 mpsc::error::TrySendError::Closed(_) => FreshnessError::NoLeader,
@@ -154,6 +158,7 @@ impl Node {
                 }
                 Err(_) => FreshnessError::NotReady,
             };
+            // With a full disk this server cannot follow any leader, so retrying is pointless.
             if self.core.is_disk_full() || clock::now() >= deadline {
                 return Err(error);
             }

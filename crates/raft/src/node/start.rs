@@ -56,6 +56,7 @@ pub(crate) async fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
+    // A runtime of its own, so that a busy main runtime cannot delay heartbeats.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .thread_name("herald-raft-io")
@@ -65,6 +66,7 @@ pub(crate) async fn start(
     let (ready, started) = oneshot::channel();
     let (metrics, own_tasks) = (metrics.clone(), tasks.clone());
     let main = async move {
+        // Opened on the new thread, so that openraft spawns its tasks on that runtime.
         let opened = open(storage, writer, network_parts, &metrics, &own_tasks).await;
         let stopping = own_tasks.stopping();
         drop((metrics, own_tasks));
@@ -90,6 +92,7 @@ async fn run(
     let Ok(Raft { node, .. }) = &opened else {
         return drop(ready.send(opened));
     };
+    // Hold only these parts: holding the node would keep it from ever being dropped.
     let (raft, log) = (node.core.openraft.clone(), node.log.clone());
     let running = node.shutdown_guard.token().clone();
     // If the caller is gone, the node is dropped here, which ends the wait below.
@@ -104,6 +107,7 @@ async fn run(
     {
         tracing::warn!("Raft did not shut down within {SHUTDOWN_TIMEOUT:?}");
     }
+    // After the shutdown, so that openraft's last writes are still accepted.
     log.close();
 }
 
@@ -121,6 +125,7 @@ async fn open(
         snapshots,
         loaded,
     } = storage;
+    // Publish the stored id before openraft dials anyone, or its handshakes would be rejected.
     cluster.send_replace(log.cluster_id());
     let last = log.last_log_id();
     let recovered = recover(writer, loaded, &mut log).await;

@@ -38,6 +38,7 @@ impl Storage {
         claim_ownership(&log, &config).await?;
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
+        // Entries between the snapshot and the start of the log would be missing from the state.
         if state.last_purged_log_id > snapshot_end {
             return Err(StartError::Log(gap_message(&config)));
         }
@@ -59,6 +60,7 @@ async fn open_log_and_snapshots(
 ) -> Result<(LogStore, SnapshotStore, Option<LoadedSnapshot>), StartError> {
     let start = clock::monotonic();
     let directory = config.directory.clone();
+    // Lock first: opening the snapshots deletes files that a running server may be writing.
     let dir_lock = directory.as_deref().map(DirLock::acquire).transpose();
     let dir_lock = dir_lock.map_err(log_error)?;
     let reading = tokio::task::spawn_blocking(move || SnapshotStore::open(directory.as_deref()));

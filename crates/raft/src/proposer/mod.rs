@@ -137,6 +137,8 @@ impl ForwardInbox {
         let count = commands.len();
         let (responder, outcomes) = oneshot::channel();
         let bytes: usize = commands.iter().map(Bytes::len).sum();
+        // A full backlog is reported like a full disk: nothing was applied, so the follower
+        // retries.
         let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
             return vec![Err(SubmitError::DiskFull); count];
         };
@@ -149,6 +151,7 @@ impl ForwardInbox {
             return vec![Err(SubmitError::Stopped); count];
         }
         let outcomes = outcomes.await;
+        // The batch was dropped after it was queued, so it may be in the log.
         outcomes.unwrap_or_else(|_| vec![Err(SubmitError::Unknown); count])
     }
 }
@@ -239,11 +242,14 @@ impl Proposer {
                 .await?
             {
                 Ok(outcome) => return Ok(outcome),
+                // It may be in the log, so a retry could apply it twice.
                 Err(SubmitError::Unknown) => return Err(self.timed_out(limit)),
                 Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
+                // This server cannot follow a new leader, so send the caller elsewhere immediately.
                 Err(SubmitError::NotLeader) if self.core.is_disk_full() => {
                     return Err(ProposeError::DiskFull);
                 }
+                // A leader's own command must not wait for, or go to, another leader.
                 Err(SubmitError::NotLeader)
                     if context.leader_only || clock::now() >= hold_until =>
                 {
@@ -275,6 +281,7 @@ impl Proposer {
             sent: false,
             leader_only: context.leader_only,
         };
+        // Reject rather than wait, so that overload reaches the caller as an error.
         let queued = self.queue.try_send(QueuedCommand {
             command,
             reservation,
@@ -290,6 +297,7 @@ impl Proposer {
             mpsc::error::TrySendError::Closed(_) => ProposeError::NoLeader,
         })?;
         let result = timeout_at(deadline, outcome).await;
+        // After a timeout the command may already be on its way to the log.
         Ok(result.map_or(Err(SubmitError::Unknown), |responder| {
             responder.unwrap_or(Err(SubmitError::Unknown))
         }))

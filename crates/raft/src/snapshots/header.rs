@@ -36,6 +36,7 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
     put_log_id(&mut body, meta.last_log_id.as_ref());
     put_membership(&mut body, &meta.last_membership)?;
     let length = u32::try_from(body.len()).ok();
+    // Never write a header that `read` would reject.
     let length = length.filter(|length| *length <= MAX_BODY_BYTES);
     let length = length.ok_or_else(|| io::Error::other("too many servers for a snapshot"))?;
     let mut header = Vec::with_capacity(body.len() + 18);
@@ -57,6 +58,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
         return Err(HeaderError::Corrupt("wrong magic number"));
     }
     let format = fields.u16()?;
+    // Before the checksum, whose position another format may change.
     if format != FORMAT {
         return Err(HeaderError::Format(format));
     }
@@ -64,6 +66,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     if length > MAX_BODY_BYTES {
         return Err(HeaderError::Corrupt("its length exceeds the limit"));
     }
+    // Grows with the bytes actually read, since the length is not verified yet.
     let mut body = Vec::new();
     let read = input.take(u64::from(length)).read_to_end(&mut body)?;
     if read as u64 != u64::from(length) {
@@ -181,6 +184,7 @@ impl FieldReader<'_> {
             let address = address.map_err(|_| HeaderError::Corrupt("an address is invalid"))?;
             peers.insert(id, Peer { name, address });
         }
+        // A snapshot from before bootstrap has an empty membership, which is the default.
         if configs.is_empty() && peers.is_empty() {
             return Ok(StoredMembership::new(log_id, Membership::default()));
         }

@@ -151,6 +151,8 @@ impl Drop for TempFile {
 impl io::Write for PartialSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (length, limit) = (self.written + bytes.len() as u64, self.max_bytes);
+        // The size is not announced, so this limit is all that stops a sender from filling the
+        // disk.
         if length > limit {
             let text = format!("a snapshot of more than {limit} bytes");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
@@ -195,6 +197,7 @@ impl PartialSnapshot {
             Sink::Memory(bytes) => SnapshotImage::Memory(bytes.into()),
             Sink::Disk(mut partial) => {
                 partial.file.sync_all()?;
+                // Taking the path stops the drop from removing the file.
                 let path = partial.path.take();
                 SnapshotImage::Disk(Arc::new(
                     path.expect("the path is set until the file is finished"),
@@ -225,6 +228,7 @@ pub(super) fn write(
     let mut out = io::BufWriter::with_capacity(1 << 18, out);
     header::write(meta, &mut out)?;
     store::snapshot::write(state, &mut out)?;
+    // Flushes explicitly, since dropping the writer would swallow a write error.
     let out = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     out.finish()
 }

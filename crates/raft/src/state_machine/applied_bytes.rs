@@ -43,6 +43,7 @@ impl AppliedBytes {
     pub(super) fn add(&mut self, index: Index, bytes: u64) -> bool {
         self.total += bytes;
         let marked = self.marks.back().map_or(0, |(_, total)| *total);
+        // Mark only once per step, which bounds both the marks and the compaction checks.
         if self.total < marked + self.step {
             return false;
         }

@@ -138,6 +138,7 @@ impl StateMachine {
         progress.applied.send_replace(index_of(position.applied));
         progress.commands.inc_by(position.commands);
         *progress.applied_bytes() = position.applied_bytes;
+        // The log replayed at startup may already be large enough for a snapshot.
         progress.compaction_check.notify_one();
         Ok(Self {
             thread,
@@ -174,11 +175,14 @@ impl StateMachine {
             responders.push(responder);
         }
         let outcomes = self.thread.apply(committed).await?;
+        // Advance only after the batch is applied, so that a snapshot never claims more than it
+        // has.
         self.applied = last;
         if let Some(membership) = membership {
             self.membership = membership;
         }
         for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            // Only entries proposed on this server have a caller waiting.
             if let Some(responder) = responder {
                 responder.send(ApplyResult(outcome));
             }
@@ -202,6 +206,7 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
+        // Take only what is ready, so that a lone entry never waits for a full batch.
         let mut batches = entries.ready_chunks(MAX_BATCH_LENGTH);
         while let Some(batch) = batches.next().await {
             self.apply_batch(batch).await?;
@@ -230,6 +235,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let (snapshots, expected) = (self.snapshots.clone(), meta.clone());
         let image = snapshot.clone();
         let load = move || {
+            // The handler has usually read it already, to verify it.
             let (meta, state) = match snapshots.take_verified(&expected) {
                 Some(LoadedSnapshot { meta, state }) => (meta, state),
                 None => image.read().map_err(|error| match error {
@@ -253,12 +259,14 @@ impl RaftStateMachine<Types> for StateMachine {
         };
         let (read, state) = retry(&self.progress, is_fatal, load).await?;
         let snapshots = self.snapshots.clone();
+        // Persist before publishing, so that a restart never goes back to an older state.
         let persist = move || snapshots.persist(&read, snapshot.clone());
         retry(&self.progress, is_fatal, persist).await?;
         let index = index_of(meta.last_log_id);
         self.thread.install(index, state).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
+        // The installed snapshot covers everything so far, so the byte count starts over.
         self.progress.applied_bytes().begin_snapshot();
         Ok(())
     }
@@ -299,6 +307,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             snapshots.ensure_disk_space()?;
             let image = write(&meta, &state, snapshots.begin_write()?)?;
             let snapshot = snapshots.persist(&meta, image.clone());
+            // Remove the temporary file, or each retry would leave one behind.
             let snapshot = snapshot.inspect_err(|_| SnapshotStore::discard(&image))?;
             let bytes = snapshot.size()?;
             progress.snapshot_bytes.store(bytes, Ordering::Relaxed);

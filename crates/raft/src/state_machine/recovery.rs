@@ -52,12 +52,14 @@ pub(crate) async fn recover(
         state = loaded.state;
     }
     let committed = log.read_committed().await?;
+    // A new server has nothing to restore.
     if position.applied.max(committed).is_none() {
         return Ok((writer, position));
     }
     let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
     let read = read_log(log, committed, &mut position, &chunks).await;
+    // Closing the channel ends the apply loop, also after a read error.
     drop(chunks);
     // If both fail, the apply failure is the root cause.
     let writer = applying.await.map_err(io::Error::other)??;
@@ -75,6 +77,7 @@ async fn read_log(
     let (mut next, end) = (after(position.applied), after(committed));
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
+        // A gap would silently skip commands, and an empty read would loop forever.
         if entries.first().map(|entry| entry.log_id.index) != Some(next) {
             return Err(io::Error::other(format!(
                 "entry {next} of the log is missing"

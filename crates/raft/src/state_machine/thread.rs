@@ -110,8 +110,10 @@ impl Applier {
     fn apply(&mut self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
         let start = clock::monotonic();
         let last = batch.last().map(|entry| entry.index);
+        // The writer sees only commands, so remember where their outcomes belong.
         let is_command: Vec<_> = batch.iter().map(|entry| entry.command.is_some()).collect();
         let mut commands = Vec::with_capacity(batch.len());
+        // Decode the whole batch first, so that a bad entry leaves nothing of it applied.
         for CommittedEntry { index, command } in batch {
             let Some(bytes) = command else { continue };
             commands.push((index, decode(index, &bytes)?));
@@ -125,6 +127,7 @@ impl Applier {
         self.progress.commands.inc_by(outcomes.len() as u64);
         let seconds = start.elapsed().as_secs_f64();
         self.progress.apply_seconds.observe(seconds);
+        // Also for entries without a command, since a read index may point at one.
         if let Some(last) = last {
             self.progress.applied.send_replace(last);
         }

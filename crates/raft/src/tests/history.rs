@@ -1,6 +1,6 @@
-//! Changes and reads at all servers while messages are lost, late or cut off, and leaders step
-//! down: what clients saw must have an order. Each schedule of faults has a seed of its own; its
-//! clients and faults choose by it, but how they fall together is the machine's.
+//! Linearizability tests: clients write and read on all servers while messages are dropped, delayed
+//! or partitioned, and leaders step down. Each fault schedule has its own seed, which determines
+//! the clients' choices and the faults, but not how they interleave.
 //!
 //! Schedules run one at a time: they share a thread, and four unoptimised clusters saturate it, so
 //! that no election ends on a busy machine. To run many, and several at once:
@@ -30,7 +30,7 @@ use super::*;
 /// How many keys are in use at a time in one schedule, and how many clients each has.
 const KEYS: usize = 2;
 const CLIENTS: usize = 5;
-/// Faults of one schedule.
+/// The number of faults in one schedule.
 const FAULTS: usize = 10;
 /// How long writes and reads wait for a leader, and writes for their outcome.
 const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
@@ -104,7 +104,7 @@ async fn execute(server: &TestServer, key: &str, asked: Asked) -> OperationOutco
     }
 }
 
-/// One fault, on top of those before.
+/// Injects one random fault, in addition to the earlier ones.
 async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
     let (network, servers) = (&cluster.network, &cluster.servers);
     let mut any = || &servers[random.random_range(0..servers.len())];
@@ -115,7 +115,7 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
         0 => network.isolate(leader.id()),
         1 => network.isolate(one.id()),
         2 => network.cut(one.id(), other.id()),
-        // Who leads is heard, and hears nobody.
+        // The leader can send but not receive.
         3 => {
             let others = servers.iter().filter(|server| server.id() != leader.id());
             others.for_each(|other| network.cut(other.id(), leader.id()));
@@ -132,7 +132,7 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
     tokio::time::sleep(Duration::from_millis(pause)).await;
 }
 
-/// Three or five servers, and clients of them until all faults are over; all histories are checked.
+/// Runs clients against three or five servers until all faults are over, then checks every history.
 async fn run_schedule(seed: u64) -> OperationCounts {
     let mut random = StdRng::seed_from_u64(seed);
     let size = if random.random_bool(0.5) { 3 } else { 5 };

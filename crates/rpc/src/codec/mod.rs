@@ -106,15 +106,18 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         max_bytes: usize,
     ) -> Result<Option<Vec<u8>>, FrameError> {
         loop {
+            // The scanner lives in `self`, so that a cancelled read resumes without rescanning.
             let scanner = self
                 .scanner
                 .get_or_insert_with(|| Scanner::new(1, max_bytes));
             if let Some(bytes) = scanner.advance(&self.buffer)? {
                 self.scanner = None;
+                // Bytes past the end of the value belong to the next one.
                 let rest = self.buffer.split_off(bytes.min(self.buffer.len()));
                 return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
             if !self.fill().await? {
+                // EOF is clean only between values.
                 if self.buffer.is_empty() {
                     return Ok(None);
                 }

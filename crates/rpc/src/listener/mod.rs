@@ -201,6 +201,7 @@ fn build_server(
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
+    // Lets a restarted server bind while its old connections are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
     // Connections inherit the options.
     set_socket_options(&socket);
@@ -251,6 +252,7 @@ fn admit(
     })?;
     let serving = Arc::clone(server);
     server.tasks.spawn(async move {
+        // The permit is held until the connection closes.
         let _open = (GaugeGuard::new(&serving.metrics.open), permit);
         serving.serve(connection, peer).await;
     });
@@ -264,6 +266,7 @@ struct RejectionLog(OncePerAddress);
 
 impl RejectionLog {
     fn warn(&self, full: LimitReached, address: IpAddr) {
+        // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
         let address = address.to_canonical();
         if !self.0.should_log(address) {
             return;

@@ -195,6 +195,7 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
         let inner = &self.inner;
+        // Counted here rather than in `Inner::call`, so that probe pings are left out.
         inner.metrics.calls.inc();
         let permits = self.limits.for_server(server);
         let outcome = inner.call(server, permits, method, body, deadline).await;
@@ -223,6 +224,7 @@ impl Inner {
     ) -> Result<Vec<u8>, CallError> {
         let started = clock::now();
         let server = self.server_state(address);
+        // Nothing has been sent yet, so an eviction here is a `Connect` error and safe to retry.
         let ready = tokio::select! {
             biased;
             ready = self.checkout(&server, permits, deadline) => ready,
@@ -233,6 +235,7 @@ impl Inner {
             source,
         })?;
         let mux = Arc::clone(&ready.mux);
+        // Stops the idle timer from dropping the mux during a long blocking query.
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
         let response = mux.exchange(&mut ready.stream, method, body, max_bytes);
@@ -241,6 +244,7 @@ impl Inner {
                 deadline.saturating_duration_since(started),
             ))
         };
+        // Biased, so that a response that has already arrived wins over an eviction.
         let result = tokio::select! {
             biased;
             result = timeout_at(deadline, response) => result.unwrap_or_else(timed_out),
@@ -251,6 +255,7 @@ impl Inner {
             // it.
             drop(timeout_at(deadline, ready.stream.stream().shutdown()).await);
         }
+        // After an error the stream may hold half a response, so it is dropped, not reused.
         let result = result?;
         mux.recycle(ready.stream, self.config.max_idle_streams);
         Ok(result)
@@ -314,6 +319,7 @@ impl Inner {
 
     /// Returns the open mux to `server`, dialling if there is none.
     async fn get_or_dial(&self, server: &Arc<ServerState>) -> io::Result<Arc<Mux>> {
+        // Read before locking, to detect a dial that finishes while this caller waits.
         let dials_before = server.dials.load(Ordering::Acquire);
         let mut slot = server.slot.lock().await;
         if let Some(mux) = slot.mux.as_ref().filter(|it| it.is_open()) {
@@ -345,6 +351,7 @@ impl Inner {
         let dialled = dial_from(source, server, protocol::MUX, tls);
         let dialled = tokio::time::timeout(self.config.dial_timeout, dialled).await;
         let connection = dialled.unwrap_or_else(|_| Err(dial::timeout_error(server)))?;
+        // Accept no inbound streams: only the client opens them.
         let settings = Settings {
             max_streams: 0,
             ..self.config.mux.clone()
@@ -354,6 +361,7 @@ impl Inner {
 
     /// Spawns a task that drops the mux once it is idle. The mux closes with its last stream.
     fn close_when_idle(&self, server: &Arc<ServerState>, mux: &Arc<Mux>) {
+        // Weak references, so that the timer does not keep an evicted server's mux open.
         let (server, mux) = (Arc::downgrade(server), Arc::downgrade(mux));
         let timeout = self.config.idle_timeout;
         self.tasks.spawn(async move {
@@ -368,6 +376,7 @@ impl Inner {
                 let mut slot = server.slot.lock().await;
                 // Check again: the mux may have been used during the sleep.
                 if mux.idle_deadline(timeout) <= clock::now() {
+                    // The slot may hold a newer mux by now, which has its own timer.
                     slot.mux.take_if(|it| Arc::ptr_eq(it, &mux));
                     return;
                 }
@@ -384,6 +393,7 @@ impl Inner {
 impl ServerState {
     fn is_connected(&self) -> bool {
         let slot = self.slot.try_lock();
+        // A held lock means that the slot is in use, probably by a dial.
         slot.map_or(true, |slot| slot.mux.is_some())
     }
 }

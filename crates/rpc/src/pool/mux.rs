@@ -74,6 +74,7 @@ impl Mux {
                 let stream = self.opener.open()?;
                 return Ok(ValueReader::new(stream, budget.clone()));
             };
+            // The server may have closed the stream while it was idle.
             if is_reusable(&mut stream) {
                 return Ok(stream);
             }
@@ -110,6 +111,7 @@ impl Mux {
         let response = round_trip(incoming, &request, body, max_bytes).await;
         let (header, result) =
             response.map_err(|error| CallError::Broken(to_consul_error(error)))?;
+        // Calls on a stream are sequential, so a mismatch means the stream is out of sync.
         if header.sequence != request.sequence {
             let message = "the response has the wrong sequence number";
             let other = io::Error::new(io::ErrorKind::InvalidData, message);
@@ -168,12 +170,14 @@ async fn round_trip(
     header.write(&mut request);
     request.extend_from_slice(body);
     incoming.stream().write_all(&request).await?;
+    // Free the copy before what may be a long blocking query.
     drop(request);
     let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
     let header = incoming
         .next_value(MAX_HEADER_BYTES + MAX_ERROR_BYTES)
         .await?;
     let header = ResponseHeader::read(&header.ok_or_else(eof)?)?;
+    // An error response has a body too, so it is always read.
     let result = incoming.next_value(max_bytes).await?.ok_or_else(eof)?;
     Ok((header, result))
 }

@@ -79,6 +79,7 @@ impl Rotation {
     pub fn move_to_back(&self, servers: &[SocketAddr]) {
         let order = &mut *self.lock();
         for list in [&mut order.current, &mut order.preferred] {
+            // The sort is stable, so both groups keep their relative order.
             list.sort_by_key(|server| servers.contains(server));
         }
     }
@@ -117,6 +118,7 @@ impl Rotation {
     /// Records a failed call: moves `server` to the back if it is still first.
     pub fn mark_failed(&self, server: SocketAddr) {
         let order = &mut *self.lock();
+        // Concurrent calls report the same failure; only the first report may rotate.
         if order.current.first() == Some(&server) {
             order.current.rotate_left(1);
             order.first_changed |= order.current.len() > 1;
@@ -216,6 +218,7 @@ impl Caller {
             loop {
                 let jitter = RESTORE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
                 tokio::time::sleep(RESTORE_INTERVAL + jitter).await;
+                // With the same first server there is nothing to check, and idle agents stay quiet.
                 if !caller.rotation.restore() {
                     continue;
                 }
@@ -256,6 +259,7 @@ impl Caller {
     ) -> Result<Vec<u8>, CallerError> {
         let started = clock::now();
         let last_attempt = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
+        // A blocking query may run for minutes before the leader is lost, so its wait starts later.
         let mut waiting_since = (!self.is_blocking).then_some(started);
         // Other calls also advance the rotation, so counting attempts could skip the only live
         // server.
@@ -272,6 +276,7 @@ impl Caller {
                     Err(error) => error,
                 },
                 () = silent, if self.is_blocking => {
+                    // Makes the next `ensure_reachable` check all servers.
                     self.rotation.maybe_partitioned.store(true, Ordering::Relaxed);
                     let message = "the server answers no ping";
                     CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, message))
@@ -300,7 +305,9 @@ impl Caller {
                     };
                     tokio::time::sleep(delay).await;
                 }
+                // Nothing was sent, so even a write is safe to retry on another server.
                 CallError::Connect { .. } if now < deadline => unreachable.push(server),
+                // The call was rejected, is out of time, or may have been executed.
                 _ => return Err(error.into()),
             }
             server = self.rotation.first_except(&unreachable).ok_or(error)?;
@@ -327,6 +334,7 @@ impl Caller {
                 deadline,
             )));
         }
+        // `select_ok` panics on an empty list.
         if pings.is_empty() {
             return Err(CallerError::NoServers);
         }
@@ -348,6 +356,7 @@ impl Caller {
     /// Pings the first server and returns whether it responded. If it did not, rotates to the next.
     async fn ping(&self) -> bool {
         let Some(server) = self.rotation.first() else {
+            // There is no server to rotate to, so tell the caller to stop.
             return true;
         };
         let deadline = clock::now() + PING_TIMEOUT;

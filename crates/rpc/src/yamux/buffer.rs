@@ -60,6 +60,7 @@ impl ByteQueue {
     pub(super) fn take(&mut self, limit: usize, mut sink: impl FnMut(&[u8])) -> usize {
         let taken = limit.min(self.queue.len());
         let mut left = taken;
+        // The ring buffer may wrap around, so its contents are two slices.
         let (first, second) = self.queue.as_slices();
         for part in [first, second] {
             let part = part.get(..left.min(part.len())).unwrap_or_default();
@@ -68,6 +69,7 @@ impl ByteQueue {
         }
         self.queue.drain(..taken);
         self.counter.0.fetch_sub(taken, Ordering::Relaxed);
+        // `drain` keeps the allocation, which an idle stream must not hold.
         if self.queue.is_empty() {
             self.clear();
         }

@@ -67,6 +67,7 @@ impl<C: IoStream> Driver<C> {
     /// Runs the mux until it closes, passing streams that the peer opens to `accept`.
     pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> CloseReason {
         let end = poll_fn(|cx| self.poll(cx, &mut accept)).await;
+        // Fail the streams now, without waiting for the shutdown below.
         self.shared.with(MuxState::close);
         match end {
             StopReason::Done => {
@@ -77,6 +78,7 @@ impl<C: IoStream> Driver<C> {
                 CloseReason::Closed
             }
             StopReason::Closed(CloseReason::Protocol(reason)) => {
+                // Polled only once: a peer that violates the protocol is not worth waiting for.
                 poll_fn(|cx| {
                     self.send_go_away(cx);
                     Poll::Ready(())
@@ -131,6 +133,7 @@ impl<C: IoStream> Driver<C> {
 
     /// Writes pending frames. Returns whether any progress was made.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<bool, StopReason> {
+        // New frames are collected only once the last batch is written, which bounds the buffer.
         if self.out.is_empty() {
             let out = &mut self.out;
             let output = self.shared.with(|state| {
@@ -142,11 +145,13 @@ impl<C: IoStream> Driver<C> {
                 // Free the buffer while idle.
                 self.out = Vec::new();
             }
+            // Do not stop while the connection still buffers the last frames.
             if output == Output::Done && !self.unflushed {
                 return Err(StopReason::Done);
             }
         }
         let mut progressed = self.poll_write_buffered(cx)?;
+        // TLS buffers its records, so they may not be sent without a flush.
         if self.out.is_empty() && self.unflushed {
             match Pin::new(&mut self.connection).poll_flush(cx) {
                 Poll::Ready(flushed) => {
@@ -168,6 +173,7 @@ impl<C: IoStream> Driver<C> {
             && !rest.is_empty()
         {
             match Pin::new(&mut self.connection).poll_write(cx, rest) {
+                // A connection that accepts nothing would make this loop spin.
                 Poll::Ready(Ok(0)) => {
                     return Err(io::Error::from(io::ErrorKind::WriteZero).into());
                 }
@@ -179,6 +185,7 @@ impl<C: IoStream> Driver<C> {
                 }
                 Poll::Ready(Err(error)) => return Err(error.into()),
                 Poll::Pending => {
+                    // Starts the write timeout, which closes the mux if the peer never reads.
                     self.timers.on_write_blocked();
                     return Ok(progressed);
                 }
@@ -210,6 +217,7 @@ impl<C: IoStream> Driver<C> {
         }
         self.timers.on_data();
         let fed = self.shared.with(|state| {
+            // The next round writes whatever these frames trigger, so no wake-up is needed.
             state.clear_driver_waker();
             state.on_data();
             let fed = self.receiver.feed(bytes.filled(), state, &mut self.opened);
@@ -220,6 +228,7 @@ impl<C: IoStream> Driver<C> {
         for id in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), id));
         }
+        // Reported only now, so that every stream opened before the violation has a handle.
         fed.map_err(|Violation(reason)| CloseReason::Protocol(reason))?;
         Ok(true)
     }

@@ -61,6 +61,7 @@ impl FrameParser {
         let taken = gap.len().min(bytes.len());
         let (bytes, rest) = bytes.split_at(taken);
         gap[..taken].copy_from_slice(bytes);
+        // A header may be split across reads.
         if filled + taken < HEADER_BYTES {
             self.position = Position::Header(filled + taken);
             return Ok(rest);
@@ -73,6 +74,7 @@ impl FrameParser {
     fn feed_body<'a>(&mut self, body: Body, bytes: &'a [u8], state: &mut MuxState) -> &'a [u8] {
         let remaining = usize::try_from(body.remaining).unwrap_or(usize::MAX);
         let (bytes, rest) = bytes.split_at(remaining.min(bytes.len()));
+        // Without a stream the payload is skipped, but still counted to find the next frame.
         if let Some(stream) = body.stream {
             state.deliver(stream, bytes);
         }

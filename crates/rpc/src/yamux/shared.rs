@@ -15,7 +15,7 @@ impl Shared {
         Self(Mutex::new(state))
     }
 
-    /// Runs `act` on the locked state, then unlocks it and wakes the affected tasks.
+    /// Runs `operation` on the locked state, then unlocks it and wakes the affected tasks.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut MuxState) -> T) -> T {
         let (result, wakes) = {
             let mut state = self.0.lock();

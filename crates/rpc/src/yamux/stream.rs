@@ -36,7 +36,7 @@ impl Stream {
         token.cancelled_owned()
     }
 
-    /// Calls `act` with this stream's state and whether the mux has closed.
+    /// Calls `operation` with this stream's state and whether the mux has closed.
     fn with<T>(
         &self,
         act: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,

@@ -141,6 +141,7 @@ impl StreamState {
 
     /// Returns whether enough has been read to send a window update.
     fn needs_window_update(&self) -> bool {
+        // Wait for half a window, so that small reads do not each cost a frame.
         self.has_handle && self.consumed >= WINDOW / 2 && !self.peer_finished
     }
 
@@ -170,6 +171,7 @@ impl StreamState {
         length: u32,
         wakes: &mut WakeList,
     ) -> Result<bool, Violation> {
+        // Frames sent before the peer saw our RST may still arrive, and are not a violation.
         if length == 0 || self.reset != Reset::No {
             return Ok(false);
         }
@@ -195,6 +197,7 @@ impl StreamState {
         max_unread: usize,
         wakes: &mut WakeList,
     ) -> bool {
+        // Nobody will read these bytes. Discarding them is not an overflow.
         if !self.has_handle || self.reset != Reset::No {
             return true;
         }
@@ -211,6 +214,7 @@ impl StreamState {
     pub(super) fn on_window_update(&mut self, delta: u32, wakes: &mut WakeList) {
         match self.send_window.checked_add(delta) {
             Some(window) => self.send_window = window,
+            // An overflowing window resets only this stream, not the mux.
             None if self.reset == Reset::No => self.abort(Reset::Pending, wakes),
             None => {}
         }
@@ -248,6 +252,7 @@ impl StreamState {
         if self.reset != Reset::No {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
+        // Checked before FIN and a closed mux, so that buffered data is still delivered.
         if !self.received.is_empty() {
             let taken = self
                 .received
@@ -260,6 +265,7 @@ impl StreamState {
         if self.peer_finished {
             return Poll::Ready(Ok(()));
         }
+        // Without FIN the data may be truncated, so this is an error rather than a clean EOF.
         if mux_closed {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "EOF")));
         }
@@ -313,6 +319,7 @@ impl StreamState {
         cx: &Context<'_>,
         mux_closed: bool,
     ) -> Poll<io::Result<()>> {
+        // FIN follows the last byte, so everything has been sent.
         if self.sending == SendPhase::Finished {
             return Poll::Ready(Ok(()));
         }
@@ -375,6 +382,7 @@ impl StreamState {
             Reset::No => {}
         }
         self.wake_all(wakes);
+        // The peer never learned of the stream, or both sides have sent FIN: no frame is needed.
         if self.opening == OpenPhase::SynPending || (finished && self.peer_finished) {
             return ReleaseAction::Remove;
         }
@@ -406,6 +414,7 @@ impl StreamState {
         match self.reset {
             Reset::Pending => {
                 self.reset = Reset::Done;
+                // Without a SYN the peer does not know the stream, so there is nothing to reset.
                 if self.opening != OpenPhase::SynPending {
                     write_update(stream, Flags::RST, 0, out);
                 }
@@ -414,6 +423,7 @@ impl StreamState {
             Reset::Done => return !self.has_handle,
             Reset::No => {}
         }
+        // Before any data, so that the ACK is the first frame of the stream.
         self.write_window_updates(stream, out);
         self.write_data(stream, out, wakes);
         if self.sending == SendPhase::Finishing && self.unsent.is_empty() {
@@ -443,6 +453,7 @@ impl StreamState {
         let Ok(length @ 1..) = u32::try_from(bytes) else {
             return;
         };
+        // SYN goes with the first data, so that a server never sees an empty stream.
         let flags = match self.opening {
             OpenPhase::SynPending => Flags::SYN,
             OpenPhase::AckPending | OpenPhase::Established => Flags::NONE,

@@ -75,6 +75,7 @@ impl Timers {
         awaiting_pong: impl Fn() -> bool,
     ) -> Poll<TimerEvent> {
         let next = self.next_deadline();
+        // This runs on every poll, so reset the timer only if the deadline has moved.
         if self.sleep.deadline() != next {
             self.sleep.as_mut().reset(next);
         }
@@ -94,6 +95,7 @@ impl Timers {
         if self.next_ping <= now {
             self.next_ping =
                 deadline_after(now, self.settings.ping_interval.max(MIN_PING_INTERVAL));
+            // An unanswered ping keeps its deadline, or a short interval would postpone it forever.
             if self.pong_deadline.is_none() || !awaiting_pong() {
                 self.pong_deadline = Some(deadline_after(now, self.settings.peer_timeout));
             }

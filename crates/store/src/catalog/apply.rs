@@ -87,6 +87,7 @@ fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), App
             edit.rename_node(&old, node)?;
         }
     }
+    // The service goes first, because its checks refer to it.
     let checks = match service {
         Some(service) => put_service(edit, &name, service, checks)?,
         None => checks,
@@ -120,6 +121,7 @@ fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check])
     let Some(host) = state.nodes.get(node) else {
         return false;
     };
+    // Sort, so that duplicate IDs are adjacent.
     let mut ids: Vec<_> = checks.iter().map(|check| &check.id).collect();
     ids.sort_unstable();
     host.instance(&service.id).is_none()
@@ -130,9 +132,11 @@ fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check])
 fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, CatalogError> {
     let node = &registration.node;
     let by_name = state.nodes.get(&node.name);
+    // `SkipNodeUpdate` only protects an existing node; a missing one is still added.
     if registration.skip_node_update && by_name.is_some() {
         return Ok(NodePlan::Keep);
     }
+    // A known ID under another name means that the machine was renamed, as in Consul.
     let by_id = node.id.and_then(|id| state.node_by_id(id));
     let renamed = by_id.filter(|entry| entry.node.name != node.name);
     if let Some(owner) = by_name {
@@ -141,6 +145,7 @@ fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Catalo
     Ok(match renamed.or(by_name) {
         None => NodePlan::Add,
         Some(entry) if entry.node.name.same_spelling(&node.name) => NodePlan::Replace,
+        // A change of case alone is also a rename, because instances store the node's spelling.
         Some(entry) => NodePlan::Rename(entry.node.name.clone()),
     })
 }
@@ -172,6 +177,7 @@ fn validate_services(
 ) -> Result<(), CatalogError> {
     let host = || match plan {
         NodePlan::Keep | NodePlan::Replace => state.nodes.get(&registration.node.name),
+        // The instances are still under the old name: validation runs before the rename.
         NodePlan::Rename(old) => state.nodes.get(old),
         NodePlan::Add => None,
     };
@@ -192,6 +198,7 @@ fn validate_services(
 }
 
 fn deregister(edit: &mut Editor<'_>, target: &Deregistration) -> Result<(), ApplyError> {
+    // Deregistration is idempotent, so a missing node is not an error.
     if !edit.state.nodes.contains_key(target.node()) {
         return Ok(());
     }

@@ -133,6 +133,8 @@ impl Fragment {
         let row = self.nodes.entry(node.clone()).or_default();
         match (&check.service_id, owner) {
             (Some(id), Some(owner)) => {
+                // A placeholder never overwrites a real instance; a later `put_instance` replaces
+                // it.
                 let known = row.instances.entry(id.clone());
                 known.or_insert_with(|| {
                     let mut service = Service::new(id.clone(), owner.name);
@@ -145,6 +147,7 @@ impl Fragment {
             _ => {}
         }
         let entry = CheckEntry {
+            // Rows do not carry the time of the last status change.
             since: Timestamp::default(),
             check,
             create_index: indexes.create,
@@ -189,6 +192,7 @@ impl NodeRow {
         let placeholder = |name| (Node::new(name, Address::None), RowIndexes::default());
         let (node, indexes) = self.node.unwrap_or_else(|| placeholder(name));
         state.totals.count_node(&node, true);
+        // Group the checks first, because an instance is built together with its checks.
         let mut checks_by_instance: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
         let (mut checks, mut own_checks) = (OrdSet::new(), OrdSet::new());
         for entry in self.checks.into_values() {
@@ -231,6 +235,7 @@ impl NodeRow {
             ),
             unreachable: self.unreachable,
             own_checks,
+            // The slot stays empty: a fragment is never published to DNS.
             ..NodeEntry::new(node, Arc::default(), index)
         };
         let name = entry.node.name.clone();

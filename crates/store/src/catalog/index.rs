@@ -80,6 +80,7 @@ impl DnsIndex {
     /// makes the suffix an empty non-terminal of `node.<domain>`.
     pub fn is_node_suffix(&self, lowercase: &[u8]) -> bool {
         with_reversed_suffix(lowercase, |end| {
+            // Names are stored reversed, which turns the suffix search into a prefix search.
             let state = self.state.load();
             let next = state.dotted_nodes.get_next(end);
             next.is_some_and(|name| name.starts_with(end))
@@ -99,6 +100,7 @@ impl DnsIndex {
         };
         let owners = owners.load();
         let cached = owners.get(&ip)?;
+        // Read by `take_owner_used`, which tells whether this address is still being queried.
         set_flag(&cached.used);
         Some(cached.owner.clone())
     }
@@ -126,8 +128,10 @@ impl DnsIndex {
     /// Sets or clears the owner of an address. Only the single writer calls this.
     pub(super) fn set_owner(&self, ip: IpAddr, owner: Option<AddressOwner>) {
         let Some(owners) = &self.owners else { return };
+        // With a single writer, load, modify and store need no compare-and-swap.
         let mut next = Owners::clone(&owners.load());
         match owner {
+            // Keep the existing entry, so that its `used` flag survives.
             Some(owner) if next.get(&ip).is_some_and(|cached| cached.owner == owner) => return,
             Some(owner) => {
                 let used = AtomicBool::new(false);

@@ -17,6 +17,8 @@ use super::yielder::Yielder;
 /// views. Returns the changes that DNS may see.
 pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
     let mut changes = Changes::default();
+    // Slots first: `changed_instances` compares node views by pointer, so they must be shared by
+    // then.
     reuse_service_slots(old, new, &mut changes);
     reuse_node_slots(old, new, &mut changes);
     let mut yielder = Yielder::default();
@@ -24,6 +26,7 @@ pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
     let removed = old.nodes().filter(|it| new.node(&it.node.name).is_none());
     for (before, after) in present.chain(removed.map(|it| (Some(it), None))) {
         yielder.step();
+        // Compare in both directions, to find added as well as removed instances.
         for instance in changed_instances(after, before).chain(changed_instances(before, after)) {
             let name = &instance.service.name;
             let owners = changes.dirty.instances.entry(name.clone()).or_default();
@@ -43,6 +46,7 @@ fn reuse_service_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) 
         };
         let entry = Arc::make_mut(entry);
         entry.slot = Arc::clone(&old_entry.slot);
+        // The view holds the name as spelled, so a change of case marks it dirty with no instances.
         if !entry.name.same_spelling(&old_entry.name) {
             changes
                 .dirty
@@ -67,6 +71,7 @@ fn reuse_node_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
             changes.dirty.nodes.insert(entry.node.name.clone());
         }
     }
+    // Added nodes were not visited above, and their slots must be linked.
     for entry in new.nodes() {
         if !old.nodes.contains_key(&entry.node.name) {
             changes.dirty.nodes.insert(entry.node.name.clone());
@@ -80,6 +85,7 @@ fn changed_instances<'a>(
     node: Option<&'a Arc<NodeEntry>>,
     other: Option<&'a Arc<NodeEntry>>,
 ) -> impl Iterator<Item = &'a Arc<Instance>> {
+    // If the node's view or health differs, all of its instances count as changed.
     let same_host = node.zip(other).filter(|(node, other)| {
         Arc::ptr_eq(&node.view, &other.view)
             && (node.check_summary, node.unreachable) == (other.check_summary, other.unreachable)

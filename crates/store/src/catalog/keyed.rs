@@ -96,6 +96,7 @@ impl<T> AddressEntry<T> {
 /// Returns an entry that sorts before all owners of `ip`.
 pub(super) fn lower_bound<T>(ip: IpAddr) -> AddressEntry<T> {
     AddressEntry {
+        // `None` sorts before every `Some`.
         ip: address_key(ip),
         owner: None,
     }

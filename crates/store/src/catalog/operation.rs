@@ -25,6 +25,7 @@ impl Operation {
     /// Returns the operation's kind. Kinds count up from 1 and are never reused.
     pub fn kind(&self) -> u16 {
         match self {
+            // A kind of its own, so that plain registrations stay readable by older servers.
             Self::Register(registration) if registration.has_passthrough() => {
                 Self::REGISTER_WITH_PASSTHROUGH
             }
@@ -35,8 +36,7 @@ impl Operation {
         }
     }
 
-    /// The kind of a registration with a [`PassthroughFields`](crate::types::PassthroughFields), which earlier releases
-    /// cannot read.
+    /// The kind of a registration with `PassthroughFields`, which earlier releases cannot read.
     const REGISTER_WITH_PASSTHROUGH: u16 = 4;
     const CHECK_OWNERSHIP: u16 = 5;
     const SET_UNREACHABLE: u16 = 6;
@@ -141,7 +141,7 @@ pub enum CatalogError {
     },
 }
 
-/// The stored encoding, which must never change: see the invariants of [`crate::store::stored`].
+/// The stored encoding, which must never change: see the invariants of `stored`.
 impl Operation {
     pub(crate) fn encode_fields(&self, fields: &mut Record<'_>) {
         match self {

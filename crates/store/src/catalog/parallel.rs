@@ -15,6 +15,7 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
     let work = || {
         let mut done = Vec::new();
         loop {
+            // Claim chunks on demand, because entries differ widely in cost.
             let start = next.fetch_add(CHUNK_LEN, Ordering::Relaxed);
             let end = start.saturating_add(CHUNK_LEN).min(entries.len());
             let Some(chunk) = entries.get(start..end).filter(|found| !found.is_empty()) else {
@@ -24,6 +25,7 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
         }
     };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    // One less, because the calling thread works too.
     let helpers = cores
         .min(entries.len().div_ceil(CHUNK_LEN))
         .saturating_sub(1);
@@ -40,6 +42,7 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
         }
         chunks
     });
+    // Chunks finish in any order; restore that of the input.
     chunks.sort_unstable_by_key(|(start, _)| *start);
     chunks.into_iter().flat_map(|(_, done)| done).collect()
 }

@@ -32,6 +32,7 @@ impl DnsIndex {
         let nodes = nodes
             .filter_map(|name| node_update(old, new, name))
             .collect();
+        // Build every update before storing any, so that an error leaves DNS untouched.
         let mut services = Vec::with_capacity(changes.dirty.instances.len());
         let mut yielder = Yielder::default();
         for (name, owners) in &changes.dirty.instances {
@@ -103,6 +104,7 @@ fn node_update(old: &Catalog, new: &Catalog, name: &NodeName) -> Option<Update<N
     match (old.nodes.get(name), new.nodes.get(name)) {
         (None, None) => None,
         (None, Some(entry)) => Some(link_node(entry)),
+        // A node gets a new view only when it changes, so comparing pointers is enough.
         (Some(before), Some(entry)) => (!Arc::ptr_eq(&before.view, &entry.view))
             .then(|| Update::Store(Arc::clone(&entry.slot), Arc::clone(&entry.view))),
         (Some(before), None) => Some(Update::Unlink(name.folded(), Arc::clone(&before.slot))),
@@ -158,10 +160,12 @@ fn patch_view(
     entry: &ServiceEntry,
     owners: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<ServiceView>, InvariantViolation> {
+    // Cheap: the view's collections are persistent, and readers keep the old version.
     let mut view = current.clone();
     let mut changed = !view.name.same_spelling(&entry.name);
     view.name = entry.name.clone();
     for owner in owners {
+        // The old version gives the sort position at which the instance is currently stored.
         let before = member_of(old, &entry.name, owner);
         let after = member_of(new, &entry.name, owner);
         changed |= view.replace(before, after).ok_or(InvariantViolation(

@@ -24,6 +24,7 @@ pub(super) fn labels(name: &str) -> Option<Box<[u8]>> {
         bytes.push(length);
         bytes.extend_from_slice(label.as_bytes());
     }
+    // Strictly less, to leave one byte for the root label.
     (bytes.len() < MAX_NAME_BYTES).then(|| bytes.into())
 }
 
@@ -78,6 +79,7 @@ fn character_strings(text: &[u8]) -> Option<Box<[u8]>> {
     if text.is_empty() {
         rdata.push(0); // At least one string, even if empty (RFC 1035 §3.3.14).
     }
+    // Each character-string has a one-byte length, so longer values are split (RFC 1035 §3.3).
     for string in text.chunks(MAX_STRING_BYTES) {
         rdata.push(u8::try_from(string.len()).ok()?);
         rdata.extend_from_slice(string);

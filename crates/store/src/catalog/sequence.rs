@@ -69,6 +69,7 @@ impl<T> Sequence<T> {
             match node {
                 Node::Leaf(leaf) => return (leaf, position),
                 Node::Branch(children) => {
+                    // `end` is cumulative, so a binary search finds the child.
                     let at = children.partition_point(|child| child.end <= position);
                     let Some(child) = children.get(at) else {
                         return (&[], position);
@@ -144,6 +145,8 @@ impl<T: Clone> Node<T> {
             }
             Self::Branch(children) => {
                 let last = children.len() - 1;
+                // `<` rather than `<=`: a position on a boundary appends to the earlier child, so
+                // that inserting at the very end works.
                 let at = children
                     .partition_point(|child| child.end < position)
                     .min(last);
@@ -325,6 +328,7 @@ impl<'a, T> Iterator for Iter<'a, T> {
     type Item = &'a T;
 
     fn next(&mut self) -> Option<&'a T> {
+        // Descend from the root only once per leaf.
         let element = self.leaf.next().or_else(|| {
             let (leaf, offset) = self.sequence.leaf_at(self.next);
             self.leaf = leaf.get(offset..)?.iter();

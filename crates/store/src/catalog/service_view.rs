@@ -41,6 +41,7 @@ impl ServiceView {
     /// Returns the instances with this tag (ASCII lower case, dots included), or `None` if no
     /// registered instance has it.
     pub fn tagged(&self, lowercase: &[u8]) -> Option<&Subset> {
+        // Build the key on the stack: this runs for every tagged query and must not allocate.
         let mut reversed = [0; MAX_TAG_BYTES];
         let reversed = reversed.get_mut(..lowercase.len())?;
         reversed.copy_from_slice(lowercase);
@@ -91,6 +92,7 @@ impl ServiceView {
         let same = match (&old, &new) {
             (None, None) => true,
             (Some((_, Ok(old))), Some((_, Ok(new)))) => old.is_same(new),
+            // Excluded instances are only counted, per tag, so nothing else about them matters.
             (Some((before, Err(old))), Some((after, Err(new)))) => {
                 old == new && before.tags == after.tags
             }
@@ -139,6 +141,8 @@ impl ServiceView {
         for tag in tag_keys(&service.tags) {
             let subset = Arc::make_mut(self.by_tag.get_mut(&tag)?);
             subset.remove(eligibility)?;
+            // Excluded instances keep the tag alive: it exists as long as any registered instance
+            // has it.
             if subset.registered() == 0 {
                 self.by_tag.remove(&tag);
             }
@@ -159,6 +163,7 @@ fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
         .filter(|tag| tag.len() <= MAX_TAG_BYTES)
         .map(|tag| tag.bytes().rev().map(|o| o.to_ascii_lowercase()).collect())
         .collect();
+    // Tags that differ only in case share a key, and must not list the instance twice.
     keys.sort_unstable();
     keys.dedup();
     keys
@@ -170,6 +175,7 @@ pub(super) fn with_reversed_suffix(
     lowercase: &[u8],
     predicate: impl FnOnce(&[u8]) -> bool,
 ) -> bool {
+    // Prefilled with dots, so the byte after the reversed suffix is already the separator.
     let mut reversed = [b'.'; MAX_NAME_BYTES];
     let Some(end) = reversed.get_mut(..=lowercase.len()) else {
         return false;

@@ -112,6 +112,7 @@ impl NodeEntry {
     pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
         let node = (!registration.skip_node_update)
             .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
+        // A new instance is skipped: only replacements are compared here.
         let service = registration.service.iter().filter_map(|new| {
             let old = &self.instance(&new.id)?.service;
             Some((size::of_only_instance(old), size::of_only_instance(new)))
@@ -245,6 +246,7 @@ impl ServiceEntry {
         if self.name.same_spelling(&service.name) {
             service.name = self.name.clone();
         }
+        // Instances of one service tend to have the same passthrough fields.
         let known = sibling.and_then(|sibling| sibling.service.passthrough.as_ref());
         PassthroughFields::share(&mut service.passthrough, known);
         let sibling = sibling.filter(|sibling| sibling.service.tags == service.tags);
@@ -296,6 +298,7 @@ impl Catalog {
                 self.service_index(name, |service| service.health_index)
             }
         };
+        // A client treats index 0 as "do not block", so returning it would cause a busy loop.
         index.max(Index(1))
     }
 
@@ -360,6 +363,8 @@ impl Catalog {
     /// at that address. Tagged addresses are not searched, and an IPv4-mapped address counts as
     /// IPv4.
     pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
+        // The set is ordered by address and then owner, so the next entry is the first owner, if
+        // any.
         let node = self.node_addresses.get_next(&lower_bound(ip));
         if let Some(name) = node.and_then(|entry| entry.owner_of(ip)) {
             return Some(AddressOwner::Node(name.clone()));
@@ -405,6 +410,7 @@ impl Catalog {
     }
 
     fn node_index(&self, name: &NodeName, index: impl Fn(&NodeEntry) -> Index) -> Index {
+        // A removed node has no entry to hold its index, and the index must not go backwards.
         let if_missing = match self.indexes.node_extinction {
             Index::ZERO => self.indexes.nodes,
             extinction => extinction,
@@ -440,6 +446,7 @@ pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
         .check_summary
         .combine(CheckSummary::from_checks(&instance.checks));
     match summary.worst {
+        // Maintenance checks are critical too, so test this first to count them separately.
         _ if summary.maintenance => Err(Exclusion::Maintenance),
         Status::Critical => Err(Exclusion::Critical),
         Status::Passing => instance_view(&node.view, node.unreachable, &instance.service, false),

@@ -119,6 +119,7 @@ impl Subset {
         match member {
             Ok(view) => {
                 self.group_of(view)?.remove(view)?;
+                // Drop an empty group, which restores the fast path of `if_all_reachable`.
                 self.unreachable.take_if(|group| group.instances.is_empty());
             }
             Err(exclusion) => {
@@ -176,8 +177,12 @@ impl Eligible {
     pub fn duplicates(&self) -> usize {
         let both = self.range_of(Family::Both).len();
         let single = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
+        // Dual-stack instances are not compared with single-stack ones, so assume that they
+        // collide.
         let cross_family = if single > 0 { both } else { 0 };
         let repeats: usize = self.repeats.iter().sum();
+        // `repeats` compares dual-stack instances by IPv4; the middle term adds their repeated IPv6
+        // addresses.
         repeats + (both - self.dual_stack.len()) + cross_family
     }
 
@@ -193,6 +198,7 @@ impl Eligible {
             group.add_to_counts(view);
         }
         group.instances = views.into_iter().collect();
+        // Last, because `count_repeats` reads the ranges and the sorted instances.
         for family in [Family::V4, Family::Both, Family::V6, Family::Host] {
             group.repeats[family as usize] = group.count_repeats(family);
         }
@@ -201,6 +207,7 @@ impl Eligible {
 
     fn insert(&mut self, view: Arc<InstanceView>) {
         let position = self.search(&view).unwrap_or_else(|position| position);
+        // Look for the address before inserting, or the view would find itself.
         self.repeats[view.family() as usize] += usize::from(self.has_address(&view, position));
         self.add_to_counts(&view);
         self.instances.insert(position, view);
@@ -210,6 +217,7 @@ impl Eligible {
         let position = self.search(view).ok()?;
         self.instances.remove(position);
         self.remove_from_counts(view);
+        // Look for the address after removing: it was a repeat only if another member still has it.
         self.repeats[view.family() as usize] -= usize::from(self.has_address(view, position));
         Some(())
     }

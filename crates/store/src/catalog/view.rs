@@ -133,6 +133,7 @@ impl InstanceView {
     /// [`Exclusion::Unencodable`].
     pub fn for_prepared_query(node: &Node, service: &Service, warns: bool) -> Eligibility {
         let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, warns)?;
+        // The view was just created, so it is not shared and this always succeeds.
         if let Some(view) = Arc::get_mut(&mut view) {
             view.warning = false;
         }
@@ -171,6 +172,7 @@ impl InstanceView {
     /// Compares by address within one family.
     pub(super) fn compare_address(&self, other: &Self) -> Ordering {
         let by_ip = (self.v4, self.v6).cmp(&(other.v4, other.v6));
+        // Host names compare case-insensitively, as in DNS.
         by_ip.then_with(|| match self.family() {
             Family::Host => lowercase_bytes(self.host()).cmp(lowercase_bytes(other.host())),
             Family::V4 | Family::Both | Family::V6 => Ordering::Equal,
@@ -261,6 +263,7 @@ pub(super) fn instance_view(
         (Some(IpAddr::V4(ip)), _) => Target::V4(ip),
         (Some(IpAddr::V6(ip)), _) => Target::V6(ip),
         (None, Some(host)) => Target::Host(rdata::host(host).ok_or(Exclusion::Unencodable)?),
+        // An SRV target must not be an alias (RFC 2782), so point directly at the node's host name.
         (None, None) => node
             .alias()
             .map_or(Target::Node, |host| Target::Host(host.into())),
@@ -283,6 +286,7 @@ pub(super) fn instance_view(
         unreachable,
         node: Arc::clone(node),
     };
+    // Exclude only this instance, so that one bad name does not fail the whole answer.
     let without_labels = view.target == Target::Node && node.labels.is_none();
     let without_address = view.family() == Family::Host && view.host().is_none();
     if without_labels || without_address {

@@ -58,6 +58,7 @@ impl Coordinates {
         ctx: &mut ApplyContext<'_>,
     ) {
         for NodeCoordinate { node, coordinate } in locations {
+            // An unchanged coordinate must not wake blocking queries.
             let is_unchanged = self
                 .for_node(&node)
                 .is_some_and(|row| row.value.coordinate == coordinate);
@@ -65,6 +66,7 @@ impl Coordinates {
             if let Some(entry) = catalog.node(&node)
                 && !is_unchanged
             {
+                // Store the catalog's spelling of the name, not the sender's.
                 self.set_coordinate(entry.node.name.clone(), coordinate, ctx);
             }
         }

@@ -35,6 +35,7 @@ impl Operation {
     fn from_registration(registration: &Registration) -> Option<Self> {
         let service = registration.service.as_ref()?;
         Some(Self {
+            // An invalid value is ignored like a missing one, which leaves the row as it is.
             failover: Failover::from_meta(&service.meta).ok()??,
             node: registration.node.name.clone(),
             id: service.id.clone(),
@@ -101,6 +102,7 @@ impl Failovers {
             Some(row) if row.value == operation.failover || operation.is_repeated(catalog) => {
                 return;
             }
+            // Failover was never on for this name, so there is nothing to turn off.
             None if operation.failover.is_empty() => return,
             None if self.count() >= MAX_ROWS => self.evict_one(catalog, ctx),
             _ => {}
@@ -111,6 +113,7 @@ impl Failovers {
     fn evict_one(&mut self, catalog: &Catalog, ctx: &mut ApplyContext<'_>) {
         let has_instances =
             |name: &str| name.parse().is_ok_and(|it| catalog.service(&it).is_some());
+        // `false` sorts first, so names without instances are evicted before the others.
         let oldest = self
             .list("")
             .min_by_key(|(name, row)| (has_instances(name), row.modify_index));

@@ -123,6 +123,7 @@ impl Entry {
         let [from, to] = [before, after].map(|it| it.map(|node| node.address.to_string()));
         let output = match before.filter(|old| old.name != node.name) {
             Some(old) => format!("its name was {}", old.name),
+            // Same name and same address: only metadata changed.
             None if from == to => return None,
             None => String::new(),
         };
@@ -134,6 +135,7 @@ impl Entry {
         let check = &versions.latest()?.check;
         let [before, after] =
             [&versions.before, &versions.after].map(|it| it.as_ref().map(|it| &it.check));
+        // `serfHealth` mirrors gossip, so it is shown as membership rather than as a check.
         if check.is_serf_health() {
             let state = |check: &Check| match check.status {
                 Status::Critical => FAILED,
@@ -172,6 +174,7 @@ impl Entry {
     }
 
     fn with_states(mut self, from: &str, to: &str, output: &str) -> Self {
+        // Truncating bounds the size of an entry, and so of the whole history.
         [self.from, self.to, self.output] =
             [from, to, output].map(|text| truncate_utf8(text, MAX_TEXT_BYTES).into());
         self

@@ -85,6 +85,7 @@ impl History {
     }
 
     fn add(&mut self, mut entry: Entry, time: Timestamp, ctx: &mut ApplyContext<'_>) {
+        // IDs continue from the newest entry, so they stay unique after evictions.
         entry.id = self.entries.back().map_or(1, |last| last.id + 1);
         (entry.index, entry.time) = (ctx.index, time);
         self.entries.push_back(Arc::new(entry));
@@ -120,6 +121,7 @@ impl AnyTable for History {
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
         entry.record("bytes after the last field of the history", |fields| {
             self.entries.push_back(Arc::new(fields.required()?));
+            // Only the last entry has this field, and it is read last.
             self.leader = fields.field()?;
             Ok(())
         })

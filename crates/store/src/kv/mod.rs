@@ -111,8 +111,10 @@ impl KvStore {
         sessions: &Sessions,
         ctx: &mut ApplyContext<'_>,
     ) -> Result<(), KvError> {
+        // A malformed session ID is treated like an unknown session.
         let (key, session) = (&operation.key, operation.session.parse().ok());
         let old = self.entries.get(key);
+        // A missing key has index 0, so `cas=0` creates a key only if it does not exist.
         let index = old.map_or(Index::ZERO, |row| row.modify_index);
         let holder = old.and_then(|row| row.value.session);
         let lock_index = old.map_or(0, |row| row.value.lock_index);
@@ -123,6 +125,7 @@ impl KvStore {
             Verb::Lock if session.and_then(|id| sessions.find(id)).is_none() => {
                 return Err(KvError::InvalidSession(operation.session));
             }
+            // The holder locks again or unlocks. Neither counts as a new acquisition.
             Verb::Lock | Verb::Unlock if holder.is_some() && holder == session => {
                 (holder.filter(|_| operation.verb == Verb::Lock), lock_index)
             }
@@ -132,6 +135,7 @@ impl KvStore {
             }
             Verb::Lock => (session, lock_index + 1),
             Verb::Unlock => return Err(KvError::NotHeld(key.clone())),
+            // Deleting a missing key succeeds, whatever the index.
             Verb::DeleteCas if old.is_some() && index != operation.index => {
                 return Err(KvError::StaleDelete(key.clone()));
             }
@@ -146,6 +150,7 @@ impl KvStore {
                 }
                 return Ok(());
             }
+            // The remaining verbs only read.
             _ => return check_condition(&operation, old).map_err(KvError::Unexpected),
         };
         let entry = Entry {
@@ -162,6 +167,7 @@ impl KvStore {
     /// Releases or deletes the keys of an invalidated session, and starts their lock-delays.
     pub(super) fn release_session(&mut self, session: &Session, ctx: &mut ApplyContext<'_>) {
         let id = session.id.to_string();
+        // Iterate over a cheap clone, because `replace` removes rows from `locks`.
         for (name, _) in self.locks.clone().list(&id) {
             let key = &name[id.len()..];
             let retained = self.entries.get(key);
@@ -171,6 +177,8 @@ impl KvStore {
                 ..row.value.clone()
             });
             self.replace(key, released, ctx);
+            // The delay gives the former holder time to notice that it has lost the lock. It
+            // applies to deleted keys too.
             if !session.lock_delay.is_zero() {
                 self.delays.put(key, session.lock_delay, ctx);
             }

@@ -127,10 +127,12 @@ impl Queries {
     /// Finds the query with this name, ignoring case, or else the template with the longest
     /// matching prefix.
     pub fn find_by_name(&self, name: &str) -> Option<&QueryRow> {
+        // Also bounds the number of lookups below.
         if name.len() > MAX_NAME_BYTES {
             return None;
         }
         let name = name.to_ascii_lowercase();
+        // Longest prefix first. A length that splits a character is skipped.
         (0..=name.len()).rev().find_map(|length| {
             let row = self.by_id.get(&self.ids.get(name.get(..length)?)?.value)?;
             (length == name.len() || row.value.0.is_template).then_some(row)
@@ -163,6 +165,7 @@ impl Queries {
             Operation::Update(mut query) => {
                 let (old, create_index) = existing(&query.id)?;
                 query.creator = Arc::clone(&old.creator);
+                // An identical update must not wake blocking queries.
                 if old == query {
                     return Ok(());
                 }
@@ -201,6 +204,7 @@ impl Queries {
                 _ => PreparedQueryError::NameTaken(name()),
             });
         }
+        // A query is executed by ID or by name, so such a name would be ambiguous.
         if self.find(&query.name).is_some() {
             return Err(PreparedQueryError::NameIsId(name()));
         }
@@ -232,6 +236,7 @@ impl Operation {
         match self {
             Self::Create(query, limit) => {
                 fields.required(query);
+                // Create and update share a kind; the presence of the limit tells them apart.
                 fields.field(&Some(*limit));
             }
             Self::Update(query) => fields.required(query),

@@ -125,6 +125,7 @@ impl Session {
 
     /// Returns the session's row names in [`Dependents`].
     fn dependencies(&self) -> impl Iterator<Item = String> {
+        // The empty check stands for the node itself.
         let checks = self.all_checks().map(CheckId::as_str).chain([""]);
         checks.map(|check| format!("{}{}", dependency_prefix(&self.node, check), self.id))
     }
@@ -155,6 +156,7 @@ impl Sessions {
 
     /// Finds a session.
     pub fn find(&self, id: SessionId) -> Option<&Row<Session>> {
+        // Format on the stack: this runs for every lock operation.
         let mut buffer = Uuid::encode_buffer();
         self.by_id.get(id.0.hyphenated().encode_lower(&mut buffer))
     }
@@ -222,6 +224,7 @@ impl Sessions {
     /// Returns the sessions that a catalog event invalidates.
     pub(super) fn invalidated_by(&self, event: &NodeEvent) -> Vec<SessionId> {
         match event {
+            // Fast path: skip building a prefix for each event when there are no sessions.
             _ if self.count() == 0 => Vec::new(),
             // Names compare case-insensitively, so this rename only changed the letter case.
             NodeEvent::Renamed { from, to } if from == to => Vec::new(),

@@ -63,11 +63,13 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
         section: Section,
         put: impl FnOnce(&mut Encoder),
     ) -> io::Result<()> {
+        // A chunk holds entries of only one section.
         if section != self.section {
             self.flush()?;
             self.section = section;
         }
         put(&mut self.pending);
+        // One large entry can fill several chunks.
         while self.pending.len() >= MAX_CHUNK_BYTES {
             self.write_chunk(MAX_CHUNK_BYTES)?;
         }
@@ -128,6 +130,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
             return Err(SnapshotError::NotASnapshot);
         }
         let format = u16::from_le_bytes(reader.array()?);
+        // No release writes format 0.
         if format == 0 {
             return Err(SnapshotError::NotASnapshot);
         }
@@ -153,6 +156,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         let number = fields.array().map(u16::from_le_bytes).map_err(failed)?;
         let version = fields.array().map(u16::from_le_bytes).map_err(failed)?;
         let length = fields.array().map(u32::from_le_bytes).map_err(failed)?;
+        // The checksum cannot be verified yet, so bound the length before reading that much.
         let length = usize::try_from(length).ok();
         let length = length.filter(|length| *length <= MAX_CHUNK_BYTES);
         let too_long = || fields.malformed("a chunk is longer than 1 MiB");
@@ -169,6 +173,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
 
         reject_if_unknown("section of the snapshot", number, !is_known(number))?;
         reject_if_unknown("version of a section", version, version != VERSION)?;
+        // Sections only ascend, and a new one must not start while an entry is incomplete.
         if number == section || number > section && start == 0 {
             return Ok(number);
         }

@@ -35,9 +35,11 @@ const FIRST_TABLE_SECTION: Section = 16;
 pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let mut chunks = ChunkWriter::start(out)?;
     let mut counts = first_sections::write(state, &mut chunks)?;
+    // Tables with lower numbers are stored inside the catalog's sections.
     let generic = state
         .tables()
         .filter(|table| table.number() >= FIRST_TABLE_SECTION);
+    // The reader requires sections in ascending order.
     for table in generic.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
             counts.generic += 1;
@@ -71,6 +73,7 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
         // Dropping the queue stops the decoder after an error.
         drop(queue);
         let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
+        // A builder error comes first, because the decoder then only stopped early.
         let decoded = read.map_err(SnapshotError::from).and(decoded);
         Some(decoded.and_then(|generic| builder.finish(generic)))
     });
@@ -115,6 +118,8 @@ fn decode(
             {
                 table.load(&mut entry).map_err(failed)?;
             }
+            // Generic entries go to the catalog's decoder too, which counts them for the final
+            // check.
             let result = decoding.decode(section, &mut entry, generic.node_extension_mut());
             result.map_err(|error| match error {
                 EntryError::Stored(cause) => failed(cause),

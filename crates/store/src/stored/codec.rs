@@ -184,6 +184,7 @@ impl Record<'_> {
 
     /// Writes a field that is omitted if it and all later fields have their defaults.
     pub(crate) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
+        // Always write it: the default is only dropped later, if no field after it is needed.
         value.put(self.out);
         if *value != T::default() {
             self.end = self.out.len();
@@ -257,6 +258,7 @@ impl<'a> Decoder<'a> {
         if fields.is_empty() {
             return Ok(value);
         }
+        // Leftover bytes are fields of a later release. Ignoring them would let servers diverge.
         Err(StoredError::Newer {
             what: beyond,
             number: to_u64(fields.len()),
@@ -269,11 +271,13 @@ impl<'a> Decoder<'a> {
     /// # Errors
     /// [`StoredError::Malformed`] if the length is not a valid varint.
     pub(crate) fn next_complete_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
+        // The length prefix itself may be split across chunks, which is not an error.
         let head = self.rest.iter().take(MAX_VARINT_BYTES);
         let has_length = head.len() == MAX_VARINT_BYTES || head.clone().any(|o| o & 0x80 == 0);
         if !has_length {
             return Ok(None);
         }
+        // Peek with a copy, so that an incomplete record stays unread.
         let mut ahead = Decoder::new(self.rest, self.offset);
         let length = usize::try_from(u64::take(&mut ahead)?).ok();
         let whole = length.and_then(|length| length.checked_add(self.len() - ahead.len()));
@@ -427,6 +431,7 @@ impl Stored for Duration {
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let (seconds, nanos) = (u64::take(from)?, u64::take(from)?);
         match u32::try_from(nanos) {
+            // `Duration::new` would carry larger values into the seconds, and could panic.
             Ok(nanos @ ..1_000_000_000) => Ok(Self::new(seconds, nanos)),
             _ => Err(from.malformed("the nanoseconds of a duration are out of range")),
         }

@@ -93,6 +93,7 @@ pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
         return command;
     };
     let time = Operation::Time(time);
+    // The header must name the highest kind, which may now be that of the timestamp.
     frame(kind.max(time.kind()), |out| {
         out.raw(request);
         time.put(out);

@@ -91,6 +91,7 @@ impl State {
     /// # Errors
     /// Fails if any step fails.
     pub fn dry_run(&self, steps: Vec<Step>) -> Result<TxnResults, TxnFailures> {
+        // The clone is cheap, and is discarded together with its changes.
         let result = apply(&mut self.clone(), steps, self, &mut Changes::default());
         result.map_err(|error| match error {
             ApplyError::Rejected(rejection) => rejection,
@@ -118,6 +119,7 @@ pub(super) fn apply(
             }
         };
         match applied {
+            // Read the result now, because a later step may change the same entry.
             Ok(_) => results.extend(result_of(step, state)),
             Err(ApplyError::Rejected(rejection)) => {
                 failures.push((position, rejection.to_string()));
@@ -144,6 +146,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
     let what = || describe(&step.entry);
     let operation = match (step.verb, &step.registration) {
         (Verb::Get, _) if index.is_none() => return Err(format!("{} doesn't exist", what())),
+        // A missing entry has index 0, so `cas` with 0 creates it.
         (Verb::Cas, _) if index.unwrap_or_default() != step.index => {
             return Err(format!("failed to set {}, index is stale", what()));
         }
@@ -170,13 +173,16 @@ fn result_of(step: Step, state: &State) -> Option<StepResult> {
         Step::Key(operation) => operation,
         Step::Catalog(step) => {
             let node = state.catalog.node(step.entry.node())?;
+            // An entry that no longer exists was deleted by this step.
             modify_index(&step.entry, node)?;
             return Some(StepResult::Catalog(step.entry, Arc::clone(node)));
         }
     };
     let row = match (verb, entries.get(&key).cloned()) {
+        // A cheap clone of the whole table; the prefix is listed when the response is encoded.
         (Verb::GetTree, _) => return Some(StepResult::Tree(key, entries.clone())),
         (Verb::Get | Verb::GetOrEmpty, row) => row.unwrap_or_default(),
+        // As in Consul, only reads return the value.
         (_, row) => {
             let mut row = row?;
             row.value.value = Arc::default();

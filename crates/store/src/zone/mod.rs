@@ -111,6 +111,8 @@ impl Zone {
 
     /// Returns the changes since `serial`, or `None` if the journal does not reach back that far.
     pub fn since(&self, serial: Serial) -> Option<Revision> {
+        // Each journal entry is one serial. A serial from the future wraps to a count that is too
+        // large.
         let steps = self.version()?.serial.0.wrapping_sub(serial.0);
         let first = self.journal.len().checked_sub(steps.try_into().ok()?)?;
         let commands = self.journal.skip(first);
@@ -124,6 +126,7 @@ impl Zone {
     /// Clears the journal to force a full transfer, because a secondary's serial may come from a
     /// different history, as after a restore.
     pub(super) fn publish(&mut self, mut version: Version, ctx: &mut ApplyContext<'_>) {
+        // The serial must advance, or secondaries would not transfer the zone.
         if let Some(current) = self.version() {
             version.serial = current.serial.next().later(version.serial);
         }
@@ -144,6 +147,7 @@ impl Zone {
             return;
         };
         let changed = PreviousState::diff(old, new, dirty, &version.settings);
+        // Dirty entries often leave the records unchanged, and secondaries need no transfer then.
         if changed.is_empty() {
             return;
         }
@@ -151,6 +155,7 @@ impl Zone {
         self.version.put("", version, ctx);
         self.journal_len += changed.len();
         self.journal.push_back((time, changed.into()));
+        // Measure age by command timestamps, since applying must not read a clock.
         while let Some((oldest_time, oldest)) = self.journal.front()
             && (self.journal_len > MAX_JOURNAL_ENTRIES
                 || time.0.saturating_sub(oldest_time.0) > MAX_JOURNAL_AGE_MILLIS)

@@ -41,6 +41,7 @@ impl PreviousState {
         }
         for (service, owners) in &dirty.instances {
             for owner @ (node, id) in owners {
+                // An instance that moved to another service counts as absent from this one.
                 let [before, after] = [old, new].map(|catalog| {
                     let instance = catalog.node(node)?.instance(id)?;
                     settings
@@ -103,6 +104,8 @@ impl Revision {
         let is_kept =
             |it: &&Arc<InstanceView>| !changed.contains_key(&(it.node.name.clone(), it.id.clone()));
         let kept = now.iter().filter(is_kept);
+        // Changed instances are replaced by their earlier views; `None` was not in the zone and
+        // drops out.
         kept.chain(changed.values().flatten()).cloned().collect()
     }
 }

@@ -49,6 +49,7 @@ pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
     if !name.chars().all(is_name) {
         return None;
     }
+    // `regex_syntax` has the Unicode tables. Try a general category first, then a script.
     let parsed = |property| regex_syntax::parse(&format!(r"\p{{{property}={name}}}")).ok();
     match parsed("gc").or_else(|| parsed("sc"))?.into_kind() {
         HirKind::Class(Class::Unicode(class)) => Some(class),

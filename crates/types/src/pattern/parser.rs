@@ -25,6 +25,7 @@ pub(super) fn parse(expression: &str, max_bytes: usize) -> Result<(Hir, usize)> 
         max_bytes,
     };
     let node = parser.alternation(0)?;
+    // At the top level, only an unmatched `)` stops the parser before the end.
     if !parser.rest.is_empty() {
         return parser.fail("unexpected )");
     }
@@ -89,6 +90,7 @@ impl Node {
 impl<'a> Parser<'a> {
     /// Parses up to a closing parenthesis or the end, inside `depth` groups.
     fn alternation(&mut self, depth: usize) -> Result<Node> {
+        // The parser recurses once per group, so this limit also protects the stack.
         if depth > MAX_DEPTH {
             return Err(PatternError::TooDeep);
         }
@@ -108,6 +110,7 @@ impl<'a> Parser<'a> {
             }
             let bounds = self.repetition_bounds();
             if let Some(bounds) = bounds {
+                // Go rejects `a**` instead of reading it as a nested repetition.
                 if follows_repetition {
                     return self.fail("invalid nested repetition operator");
                 }
@@ -149,6 +152,7 @@ impl<'a> Parser<'a> {
     }
 
     fn repeat(&mut self, operand: Node, (min, max): (u32, Option<u32>)) -> Result<Node> {
+        // Nested counts multiply when compiled: `(a{50}){50}` is 2,500 copies.
         let repeats = match max {
             Some(0) => 1,
             _ => operand.repeats.saturating_mul(max.unwrap_or(min).max(1)),
@@ -189,6 +193,8 @@ impl<'a> Parser<'a> {
             }
             captures = false;
         }
+        // Groups are numbered by their opening parenthesis, so take the index before parsing the
+        // contents.
         self.groups += u32::from(captures);
         let index = self.groups;
         let inner = self.alternation(depth + 1)?;
@@ -220,6 +226,7 @@ impl<'a> Parser<'a> {
                     (self.flags, needs_flag) = (self.flags & !(1 << bit), false);
                 }
                 (_, Some(bit)) => self.flags |= 1 << bit,
+                // A `-` must be followed by at least one flag.
                 ('-', _) if !clears => (clears, needs_flag) = (true, true),
                 (':' | ')', _) if !needs_flag => return Ok(next),
                 _ => break,
@@ -230,6 +237,7 @@ impl<'a> Parser<'a> {
 
     /// Parses an assertion, or something that matches one character.
     fn atom(&mut self) -> Result<Hir> {
+        // In Go, word boundaries are ASCII-only, like `\w`.
         let by_line = self.has(MULTI_LINE);
         for (text, look) in [
             ("^", if by_line { Look::StartLF } else { Look::Start }),
@@ -325,6 +333,7 @@ impl<'a> Parser<'a> {
         if !(self.eat(r"\p") || self.eat(r"\P")) {
             return Ok(None);
         }
+        // A one-letter name needs no braces: `\pL`.
         let split = if self.eat("{") {
             self.rest.split_once('}')
         } else {
@@ -343,6 +352,7 @@ impl<'a> Parser<'a> {
         negated: bool,
         find: fn(&str) -> Option<ClassUnicode>,
     ) -> Result<ClassUnicode> {
+        // `\p{^Greek}` negates too, and `\P{^Greek}` negates twice.
         let plain = name.strip_prefix('^');
         match find(plain.unwrap_or(name)) {
             Some(class) => Ok(self.fold_and_negate(class, negated != plain.is_some())),
@@ -387,6 +397,7 @@ impl<'a> Parser<'a> {
             Some('v') => Ok(0x0b),
             Some('f') => Ok(0x0c),
             Some('r') => Ok(0x0d),
+            // Any ASCII punctuation may be escaped, even if it has no special meaning.
             Some(sign) if sign.is_ascii() && !sign.is_ascii_alphanumeric() => Ok(sign.into()),
             Some(_) => self.fail(BAD_ESCAPE),
         }
@@ -397,6 +408,7 @@ impl<'a> Parser<'a> {
         let (digits, rest) = digits_and_rest.unwrap_or_default();
         self.rest = rest;
         match u32::from_str_radix(digits, radix) {
+            // `from_str_radix` accepts a leading `+`, which Go does not.
             Ok(code) if code <= u32::from(char::MAX) && !digits.starts_with('+') => Ok(code),
             _ => self.fail(BAD_ESCAPE),
         }

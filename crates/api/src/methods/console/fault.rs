@@ -36,6 +36,7 @@ impl<'a> Fault<'a> {
                 Self::new(worst, &format!("Node {name} does not answer"))
             }
             Some(worst) => Self::new(worst, &format!("Node {name}: {}", describe(&worst.check))),
+            // An unreachable node has not been declared dead, so it is only a warning.
             None if entry.unreachable => Self {
                 status: Status::Warning,
                 is_maintenance: false,
@@ -60,6 +61,8 @@ impl<'a> Fault<'a> {
                 Some(own) if own.check.service_id.is_some() => {
                     Self::new(own, &describe(&own.check))
                 }
+                // Without a failing check of its own, the instance inherits the node's fault or is
+                // healthy.
                 _ => node_fault.clone()?,
             };
             let checks = node.node_checks().chain(&instance.checks);
@@ -114,7 +117,9 @@ fn mask_addresses(text: &str) -> String {
     let mut masked = String::with_capacity(text.len());
     for (_, run) in &text.chars().chunk_by(is_inner) {
         let run: String = run.collect();
+        // Trailing punctuation belongs to the sentence, not to the address.
         let word = run.trim_end_matches([':', '.']);
+        // Whatever follows `://` is a host, even if it has no dot or port.
         if !word.is_empty() && masked.ends_with("://") || is_address(word) {
             masked.push('…');
             masked.push_str(&run[word.len()..]);

@@ -89,6 +89,7 @@ impl<'a> ServiceHealth<'a> {
         };
         let reasons = faults.iter().counts_by(|it| (it.status, &it.text, it.node));
         let reasons = reasons.into_iter();
+        // Break ties by text, so that the choice does not depend on the hash map's order.
         let reason =
             reasons.max_by_key(|&((status, text, _), count)| (status, count, Reverse(text)));
         let mut row = Self {
@@ -110,6 +111,7 @@ impl<'a> ServiceHealth<'a> {
 
 impl Row for ServiceHealth<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        // The output names the node, so hide it from a caller that may not read that node.
         if !self.node.is_empty() && !can_read_node(permissions, &self.node) {
             (self.output, self.node) = Default::default();
         }
@@ -123,6 +125,7 @@ impl<'a> NodeHealth<'a> {
         let all = count(entry.instances());
         let mut checks = entry.node_checks();
         let agent = checks.find(|entry| entry.check.is_serf_health());
+        // For a healthy node, report since when its agent has been alive.
         let since = fault
             .as_ref()
             .and_then(|it| it.since)

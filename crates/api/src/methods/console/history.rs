@@ -80,6 +80,7 @@ impl Read for ListChanges {
                 return Err(MethodError::invalid(text));
             }
         };
+        // Zero means no upper bound.
         let until = Timestamp(request.until).known();
         Ok(Self {
             service: parse_optional(&request.service).map_err(MethodError::invalid)?,
@@ -149,6 +150,7 @@ fn describe(entry: &Entry) -> String {
         None => format!("Node {node}"),
     };
     let check = entry.check.as_ref().map_or("", |id| id.as_str());
+    // The first match wins, so maintenance must precede the general status arms.
     match (entry.kind, from, to) {
         (Kind::Status, _, states::MAINTENANCE) => format!("{subject} went into maintenance"),
         (Kind::Status, states::MAINTENANCE, _) => format!("{subject} is back from maintenance"),

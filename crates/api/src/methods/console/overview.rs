@@ -165,6 +165,8 @@ impl<'a> Overview<'a> {
         let causes = group_causes(&node_faults, &instance_faults);
         let troubled = unhealthy_services(catalog, &instance_faults.into_iter().into_group_map());
         let down = count(troubled.iter().filter(|service| service.up == 0));
+        // A name fails over if it is not registered here or has no instance up. Services that are
+        // down sort first, so the search can stop early.
         let failing_over = state.failovers.enabled().filter(|(name, _)| {
             let service = name.parse().ok().and_then(|name| catalog.service(&name));
             let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
@@ -192,6 +194,7 @@ impl<'a> Overview<'a> {
             is_empty: catalog
                 .services()
                 .all(|it| it.name.as_str() == SERVERS_SERVICE),
+            // Count before truncating, so that clients can tell how many causes are not listed.
             cause_count: count(&causes),
             causes: causes.into_iter().take(MAX_CAUSES).collect(),
             troubled: troubled.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),
@@ -208,6 +211,7 @@ impl<'a> Overview<'a> {
         let servers =
             servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
         let expects = servers.map(|server| u64::from(server.expect)).collect_vec();
+        // Servers may disagree on `bootstrap_expect`; report the largest value.
         let (present, expected) = (count(&expects), expects.iter().copied().max().unwrap_or(0));
         let headline = if present < expected {
             format!("No cluster yet: waiting for {expected} servers, {present} here")
@@ -251,6 +255,7 @@ impl<'a> Overview<'a> {
         let warning = |text| (Status::Warning, format!("No service is down, but {text}"));
         let stopped = self.servers.iter().filter(|server| server.raft_stopped);
         let stopped = stopped.map(|server| &server.name).join(", ");
+        // The headline names only the most severe problem.
         if !stopped.is_empty() {
             let advice = "read the log there, then restart the agent";
             (
@@ -309,6 +314,7 @@ impl<'a> Overview<'a> {
             .collect();
         match self.services.down.saturating_sub(count(&names)) {
             0 => {}
+            // Redaction may have removed every name; then report only the count.
             more if names.is_empty() => return count_with_verb(more, "service"),
             more => names.push(format!("{more} more")),
         }
@@ -364,6 +370,7 @@ fn group_causes<'a>(
         let services = group.iter().filter_map(|(service, _)| *service).counts();
         let instances: usize = services.values().sum();
         let more = services.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
+        // Name the services with the most affected instances.
         let named = services
             .into_iter()
             .k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));
@@ -380,6 +387,7 @@ fn group_causes<'a>(
         };
         ((status, Reverse(instances)), cause)
     });
+    // The sort is stable, so causes of equal rank stay ordered by text.
     let causes = causes.sorted_by_key(|(rank, _)| *rank);
     causes.map(|(_, cause)| cause).collect()
 }
@@ -403,6 +411,7 @@ impl Row for Overview<'_> {
         self.troubled.redact(permissions);
         self.failing_over.redact(permissions);
         self.recent.redact(permissions);
+        // The counts are not redacted, so say how many rows are missing from the lists.
         self.hidden = self.hidden.saturating_add(before - rows(self));
         true
     }

@@ -105,7 +105,9 @@ impl<'a> CatalogSummary<'a> {
                 let known = worst.entry(check.service_id).or_insert(status);
                 *known = status.max(*known);
             }
+            // An instance or a node without checks counts as passing.
             let status = |id: &str| worst.get(id).copied().unwrap_or(Status::Passing);
+            // All nodes share one unnamed summary.
             nodes.entry(Text::default()).or_default().add(status(""));
             for instance in row.services.into_iter().flatten() {
                 services

@@ -61,6 +61,7 @@ impl Api {
             let mut warned = false;
             loop {
                 queue.non_empty.notified().await;
+                // Measure the period from the start, so that a slow commit does not lengthen it.
                 let next = clock::now() + period;
                 match flush(&server).await {
                     Ok(()) => warned = false,
@@ -71,6 +72,7 @@ impl Api {
                         if !std::mem::replace(&mut warned, true) {
                             tracing::warn!("coordinates could not be written, will retry: {error}");
                         }
+                        // The batch was requeued; wake up for it even if no new update arrives.
                         queue.non_empty.notify_one();
                     }
                 }
@@ -91,6 +93,7 @@ impl Api {
             let jitter = interval.mul_f64(rand::rng().random());
             tokio::time::sleep(interval + jitter).await;
             let (node, (_, coordinate)) = (node.clone(), sample());
+            // Skipping settled coordinates keeps an idle cluster's log quiet.
             if skips < MAX_SKIPPED_REPORTS
                 && reported.is_some_and(|it| coordinate.drift_since(&it) < SETTLED_THRESHOLD)
             {
@@ -133,6 +136,7 @@ fn register_pending_gauge(queue: &Arc<PendingCoordinates>, metrics: &Metrics) {
 
 /// Commits all pending coordinates. Each was authorized when it was queued.
 async fn flush(server: &Server) -> Result<(), MethodError> {
+    // A large queue takes several commands.
     loop {
         let locations = pending(server).take_batch();
         if locations.is_empty() {
@@ -168,6 +172,7 @@ impl PendingCoordinates {
         let mut newest = self.lock();
         let full = newest.len() >= MAX_PENDING_NODES;
         match newest.entry(location.node) {
+            // Replacing a pending coordinate takes no more memory, so only new nodes are rejected.
             Entry::Vacant(_) if full => {
                 return Err(ProposeError::Busy {
                     limit: MAX_PENDING_NODES,

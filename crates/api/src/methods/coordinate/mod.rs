@@ -135,6 +135,7 @@ impl Write for Update {
     }
 
     async fn run(self, server: &Server, _: &RequestContext) -> Result<(), MethodError> {
+        // Only queue the update: a background task commits it with the next batch.
         Ok(pending(server).put(self.0)?)
     }
 }
@@ -186,6 +187,7 @@ fn by_datacenter(
             ));
         }
     }
+    // Follow the order of the known datacenters, which is by distance.
     known
         .iter()
         .map(|datacenter| {
@@ -234,6 +236,7 @@ impl FromIterator<f64> for Vector {
             if let Some(slot) = vector.components.get_mut(vector.count) {
                 *slot = number;
             }
+            // Count the excess too, so that validation rejects the vector instead of truncating it.
             vector.count += 1;
         }
         vector

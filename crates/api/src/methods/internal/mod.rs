@@ -74,6 +74,7 @@ impl Write for EventFire {
         let pools = server.membership.as_ref().ok_or(MethodError::NoServers)?;
         let fired = event::fire(&pools.lan, &self.name, &self.payload).await;
         fired.map_err(MethodError::invalid)?;
+        // Consul agents expect query metadata in the reply, although no state was read.
         Ok(Encoded(encode(&QueryMeta {
             known_leader: true,
             ..QueryMeta::default()
@@ -185,6 +186,7 @@ impl Read for ServiceDump {
             .iter()
             .filter_map(|it| it.parse().ok());
         Ok(Self {
+            // If every name is invalid, the empty set must match nothing rather than everything.
             names: (!request.service_names.is_empty()).then(|| names.collect()),
             in_mesh: request.use_kind && !request.kind.is_empty(),
             selection,
@@ -224,6 +226,8 @@ impl Read for ServiceDump {
             !self.in_mesh && self.selection.matches_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
+            // Reuse the selection that client agents apply, so that both paths return the same
+            // rows.
             .filter(|row| self.retain_forwarded(row))
     }
 
@@ -287,6 +291,7 @@ pub(super) async fn keyring_operation(methods: &RpcService, call: Call<'_>) -> C
     }
     let request: KeyringRequest<'_> = decode(call)?;
     let operation = parse_operation(&request)?;
+    // Changing the keys of only one pool would leave the two keyrings out of step.
     if request.local_only && operation != KeyOperation::List {
         return Err(invalid_request(
             "argument LocalOnly can only be used for list operations",
@@ -301,6 +306,7 @@ pub(super) async fn keyring_operation(methods: &RpcService, call: Call<'_>) -> C
         ..Resource::KEYRING.read("")
     };
     methods.api.authorize(&context, &[permission])?;
+    // The forwarding server queries the WAN pool and the other datacenters itself.
     let lan_only = request.local_only || request.forwarded;
     let options = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(invalid_request)?;
     let (api, membership) = (&methods.api, &methods.membership);
@@ -325,6 +331,7 @@ fn parse_operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Service
         "use" => Ok(KeyOperation::Use(key()?)),
         "remove" => Ok(KeyOperation::Remove(key()?)),
         other => {
+            // The name comes from the caller, so bound what the error quotes.
             let truncated: String = other.chars().take(MAX_OPERATION_CHARS).collect();
             Err(invalid_request(format!(
                 "unknown keyring operation {truncated:?}"

@@ -85,6 +85,7 @@ impl<'a> KeyRecord<'a> {
 
     /// Validates this record and builds the store operation for `verb`.
     pub(super) fn to_operation(&self, verb: Verb) -> Result<Operation, MethodError> {
+        // These verbs take a prefix, which may be empty.
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
             key::validate(&self.key).map_err(MethodError::invalid)?;
         }
@@ -98,6 +99,7 @@ impl<'a> KeyRecord<'a> {
             value: value.unwrap_or_default(),
             flags: self.flags,
             index: Index(self.modify_index),
+            // An overlong ID stays invalid when truncated, and cannot bloat the log.
             session: self.session.chars().take(MAX_SESSION_ID_CHARS).collect(),
         })
     }
@@ -183,6 +185,7 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
                 watcher.changed().await;
             }
         };
+        // Ignore a timeout: if the delay is still active, the store rejects the lock.
         drop(tokio::time::timeout(SHORT_LOCK_DELAY_TIMEOUT, ended).await);
     }
     Ok(())
@@ -306,9 +309,11 @@ impl Read for ListKeys {
         let Self { prefix, separator } = self;
         let names = state.kv.entries.list(prefix).map(move |(name, _)| {
             let found = name[prefix.len()..].find(separator);
+            // An empty separator would match at offset 0, but means no truncation.
             let found = found.filter(|_| !separator.is_empty());
             found.map_or(name, |at| &name[..prefix.len() + at + separator.len()])
         });
+        // The keys are sorted, so equal truncated names are adjacent.
         itertools::Itertools::dedup(names).map(Text::from)
     }
 }

@@ -121,6 +121,8 @@ impl<'a> PreparedQuery<'a> {
     /// Validates everything but the template, and returns the stored form.
     pub(super) fn into_query(mut self) -> Result<Query, MethodError> {
         let invalid = |reason| MethodError::Invalid(format!("Invalid prepared query: {reason}"));
+        // The ID and the indexes are stored beside the definition, so clear them before encoding
+        // it.
         let id = std::mem::take(&mut self.id).to_ascii_lowercase();
         (self.create_index, self.modify_index) = (0, 0);
         let definition = encode(&self);
@@ -163,9 +165,11 @@ impl<'a> PreparedQuery<'a> {
                 ));
             }
         }
+        // An anonymous query must be bound to a session, so that it is deleted eventually.
         if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
             return Err("Must be bound to a session".to_owned());
         }
+        // A client has written back a redacted definition; storing it would lose the real token.
         if self.token == HIDDEN {
             return Err(format!(
                 "Bad Token '{HIDDEN}': it only stands for a token that was not shown"

@@ -51,6 +51,7 @@ impl QueryInstances {
     pub fn new(result: QueryResult<'_>, translate_addresses: bool) -> Self {
         let view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
+            // The query may ignore a critical check, so anything but passing counts as a warning.
             let has_warning = checks.any(|check| check.status != Status::Passing.as_str());
             let (mut node, mut service) = (
                 row.node?.into_model().ok()?,
@@ -85,15 +86,18 @@ impl Api {
         limiter: &EncodeLimiter,
         encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
+        // Executions never block, so ignore the caller's index.
         let context = &RequestContext {
             index: None,
             ..context.clone()
         };
+        // A routing error takes this path too, because a cached result may still be available.
         let Ok(Route::Local(server)) = self.route(context) else {
             let (response, meta) =
                 Box::pin(self.forward_execute(context, &encode(request))).await?;
             return encode_forwarded(response, meta, limiter, encoder).await;
         };
+        // With no scopes, this only ensures the requested consistency.
         let (state, meta) = server.blocking_query(context, &[]).await?;
         let query = resolve(
             &state,
@@ -130,6 +134,7 @@ impl Api {
         request: &[u8],
     ) -> Result<(Bytes, ReadMeta), MethodError> {
         let policy = context.cache.unwrap_or_default();
+        // An execution has no index to block on, so the cache polls it.
         let mut cached = self
             .caches
             .read(&self.config, context, EXECUTE, request, true)
@@ -203,6 +208,7 @@ pub(crate) async fn serve_execute_remote(methods: &RpcService, call: Call<'_>) -
     let (request, mut context): (ExecuteRemoteRequest<'_>, _) =
         (rpc::decode(call)?, methods.context(call)?);
     let api = &methods.api;
+    // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
     let permissions = api.query_permissions(&context, Some(&request.query))?;
     request.query.validate_size()?;
@@ -285,6 +291,7 @@ impl Execution {
             definition: encode(query),
             rows: entry.map_or(0, |entry| entry.len()),
             near: near_node(state, &query.service, request),
+            // Zero or a negative limit means unlimited.
             limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
             in_mesh: request.connect,
             datacenter: datacenter.clone(),
@@ -318,6 +325,7 @@ impl Execution {
         state: &'a State,
         query: &ServiceQuery<'_>,
     ) -> Vec<(&'a NodeEntry, &'a Instance)> {
+        // herald has neither a mesh nor peers, so such a query matches nothing.
         let is_local = !(self.in_mesh || query.connect) && query.peer.is_empty();
         let name = query
             .service
@@ -351,6 +359,7 @@ impl Execution {
             .collect();
         // A node is nearest to itself, even before it has a coordinate.
         instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
+        // Truncate last, so that the nearest instances remain.
         instances.truncate(self.limit.unwrap_or(usize::MAX));
         instances
     }
@@ -400,6 +409,8 @@ fn near_node(
     } else {
         requested
     } {
+        // `_agent` is the agent that received the request; `_ip` is the node that has the client's
+        // address.
         "_agent" => request.agent.node.parse().ok(),
         "_ip" => match state.catalog.owner_of(request.source.ip.parse().ok()?)? {
             AddressOwner::Node(node) => Some(node),

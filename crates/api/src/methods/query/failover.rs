@@ -41,6 +41,7 @@ pub(super) async fn fail_over(
     meta: ReadMeta,
 ) -> Result<Vec<u8>, MethodError> {
     let mut empty = QueryResult::empty(&request.query, &server.config.datacenter);
+    // The first datacenter is the local one.
     let others = server.datacenters().split_off(1);
     for destination in destinations(&request.query.service.failover, &others) {
         empty.failovers += 1;
@@ -61,8 +62,10 @@ pub(super) async fn fail_over(
                 )?);
             }
             Ok(None) => {
+                // As in Consul, an empty result names the last datacenter that was tried.
                 (empty.datacenter, empty.peer) = (datacenter.to_string().into(), Text::default());
             }
+            // One failing datacenter must not fail the query while others remain.
             Err(error) => tracing::debug!("prepared query failover skips {datacenter}: {error}"),
         }
     }
@@ -100,6 +103,7 @@ async fn execute_remote(
     datacenter: &Datacenter,
     request: &ExecuteRemoteRequest<'_>,
 ) -> Result<Option<Vec<u8>>, MethodError> {
+    // Skip it immediately, or every query would wait for the timeout.
     if server
         .wan_router
         .as_ref()
@@ -122,6 +126,7 @@ async fn execute_remote(
         remote.servers.record_failure(context.consistency);
     }
     let bytes = response?;
+    // Read only the length; the rows are passed on without being decoded.
     let rows = response_field(&bytes, "Nodes")?
         .array()
         .map_err(DecodeError::from)?;

@@ -152,6 +152,7 @@ impl Write for Apply {
         context: &RequestContext,
     ) -> Result<String, MethodError> {
         if let Operation::Create(query, _) = &mut self.0 {
+            // Generate the ID before the command, because applying a command must be deterministic.
             query.id = uuid::Uuid::new_v4().to_string().into();
             query.creator = context
                 .source
@@ -161,6 +162,7 @@ impl Write for Apply {
                 server.reader.state(),
                 server.config.limits.max_prepared_queries_per_client,
             );
+            // Limit each client, so that a single one cannot use up the datacenter's queries.
             let own = state
                 .queries
                 .all()
@@ -209,6 +211,7 @@ impl Read for List {
     ) -> Result<(), MethodError> {
         let queries = state.queries.all().map(|row| &row.value.0);
         let visible = queries.filter(|query| permissions.allows(Resource::QUERY.read(&query.name)));
+        // Select the rows here, because `rows` has no access to the permissions.
         self.0 = visible.map(|query| Arc::clone(&query.id)).collect();
         Ok(())
     }

@@ -49,6 +49,7 @@ impl PatternCache {
             return Err(TemplateError::Groups);
         }
         let mut cache = cache();
+        // Clearing is cruder than LRU eviction, but bounds the memory just as well.
         if cache.len() >= MAX_CACHED_PATTERNS {
             cache.clear();
         }
@@ -81,6 +82,7 @@ pub(super) fn render(
             .into();
     }
     if let Some(tags) = &mut query.service.tags {
+        // Filter after substitution, because a variable may expand to an empty string.
         tags.retain(|tag| !(query.template.remove_empty_tags && tag.is_empty()));
     }
     Ok(())
@@ -122,6 +124,7 @@ impl Variables<'_> {
         let mut output = String::new();
         while let Some((before, after)) = text.split_once("${") {
             output.push_str(before);
+            // The first `$` of the escape is already in the output.
             let (value, rest) = if before.ends_with('$') {
                 ("{", after)
             } else {
@@ -129,6 +132,8 @@ impl Variables<'_> {
                 (self.value(variable.trim())?, rest)
             };
             output.push_str(value);
+            // Continue after the variable: substituted values come from the client and are never
+            // expanded.
             text = rest;
         }
         Some(output + text)
@@ -144,6 +149,7 @@ impl Variables<'_> {
             call => {
                 let number = call.strip_prefix("match(")?.strip_suffix(')')?.trim();
                 let group = usize::try_from(number.parse::<i64>().ok()?).ok();
+                // A group that does not exist is empty rather than an error.
                 group
                     .and_then(|group| self.groups.get(group).copied())
                     .unwrap_or_default()

@@ -80,6 +80,7 @@ impl Write for Register {
             operations.extend(own.filter(|_| registration.skip_node_update));
         }
         warn_about_names(&registration, &server.reader.catalog());
+        // Warn only for a new service, or every anti-entropy sync would log it again.
         if let Some(service) = registration.service.as_ref().filter(|_| self.in_mesh)
             && server.reader.catalog().service(&service.name).is_none()
         {
@@ -144,6 +145,8 @@ impl Write for Deregister {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let mut operations = Vec::new();
         if self.by_agent {
+            // The ownership check goes into the same command, so that it is atomic with the
+            // removal.
             operations.extend(claim_node(server, context, self.target.node(), self.node_id).await?);
         }
         operations.push(Operation::Deregister(self.target));
@@ -158,6 +161,7 @@ pub(crate) fn register_permissions<'a>(
 ) -> Vec<Permission<'a>> {
     let (node, service) = (&registration.node, registration.service.as_ref());
     let (mut host, mut permissions) = (state.catalog.node(&node.name), Vec::new());
+    // A missing node is created even with `SkipNodeUpdate`.
     if !registration.skip_node_update || host.is_none() {
         permissions.push(Resource::NODE.write(node.name.as_str()));
         // A known ID with a new name renames that node.
@@ -168,14 +172,17 @@ pub(crate) fn register_permissions<'a>(
     permissions.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
     let Some(host) = host else { return permissions };
     let new = service.map(|service| &service.id);
+    // Reusing an instance ID overwrites that instance, which may belong to another service.
     let replaced = new.filter(|id| host.instance(id).is_some());
     permissions.extend(replaced.map(|id| write_permission(host, Some(id))));
     for check in &registration.checks {
         let replaced = host.check(&check.id).map(|entry| &entry.check);
+        // A check needs permission on both its old and its new owner.
         let owners = replaced
             .into_iter()
             .chain([check])
             .map(|it| it.service_id.as_ref());
+        // The service being registered is already covered above.
         let others = owners.filter(|owner| owner.is_none() || *owner != new);
         permissions.extend(others.map(|owner| write_permission(host, owner)));
     }
@@ -224,6 +231,7 @@ async fn claim_node(
     while server.reader.catalog().is_name_taken(node, id) && clock::now() < deadline {
         tokio::time::sleep(NAME_CONFLICT_POLL_INTERVAL).await;
     }
+    // Consul agents do not always send their node ID, so also identify the caller by its address.
     if let (Some(pools), Some(source)) = (&server.membership, context.source)
         && pools.lan.rejected_name_claim(node.as_str(), source)
     {

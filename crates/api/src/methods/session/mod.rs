@@ -55,6 +55,7 @@ impl Write for Apply {
                 )));
             }
         };
+        // Retain the original request for forwarding; the server generates its own session ID.
         let request = encode(&request);
         Ok(Self { operation, request })
     }
@@ -90,6 +91,7 @@ impl Write for Apply {
 /// Rejects a session that exceeds this server's limits.
 fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
     let (node, (ttl, _)) = (&session.node, &session.ttl);
+    // A zero TTL means that the session never expires.
     if !ttl.is_zero() && !(limits.min_session_ttl..=MAX_SESSION_TTL).contains(ttl) {
         let [min, max] = [limits.min_session_ttl, MAX_SESSION_TTL].map(duration::format);
         let ttl = ttl.as_nanos();
@@ -154,9 +156,11 @@ impl Write for Renew {
         if let Some(response) = response? {
             return Ok(Encoded(response));
         }
+        // This server is the leader, so it holds the timers.
         let state = server.reader.state();
         let renew = |timer| timers::with_timers(server, |timers| timers.renew(timer));
         let row = self.0.and_then(|id| state.sessions.find(id));
+        // Report an expired session as gone, even if its invalidation is not committed yet.
         let row = row.filter(|row| timers::session_timer(row).is_none_or(renew));
         let meta = ReadMeta {
             index: state.index_of(&Sessions::scope_of(None).into()),
@@ -209,6 +213,7 @@ impl Write for TimeLeft {
             .filter_map(|row| Some((timers::session_timer(row)?, row.value.id.to_string().into())))
             .chain(delay.map(|row| (timers::lock_delay_timer(row), Text::from(key))))
             .collect();
+        // If no timer is running, the leader has nothing to add.
         if !running.is_empty()
             && let Some(response) = server
                 .call_leader(context, Self::METHOD, || self.encode_request())
@@ -233,11 +238,13 @@ impl Api {
         key: &str,
     ) -> HashMap<String, Duration> {
         let call = async {
+            // Consul's servers do not have this method.
             self.other_servers()
                 .is_none_or(|it| !it.has_consul_servers())
                 .then_some(())?;
             let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
             let Map::<u64>(left) = reply.decode().ok()?;
+            // Never report zero for a timer that is still listed.
             let tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
             let rounded = |(name, left): (Text<'_>, _)| {
                 (name.into(), Duration::from_millis(100 * tenths(left)))

@@ -104,6 +104,7 @@ impl<'a> SessionRecord<'a> {
             checks: non_empty(texts(&session.checks).collect()),
             node_checks: non_empty(texts(&session.node_checks).collect()),
             service_checks: non_empty(service_checks.collect()),
+            // A session never changes, so both indexes are the same.
             create_index: row.modify_index.0,
             modify_index: row.modify_index.0,
             expires_in: 0,
@@ -144,6 +145,7 @@ impl<'a> SessionRecord<'a> {
             name: (*self.name).into(),
             lock_delay,
             behavior,
+            // Retain the TTL as written too, because clients read it back.
             ttl: (parse_ttl(&self.ttl)?, (*self.ttl).into()),
             checks: parse_check_ids(self.checks.iter().flatten())?,
             node_checks: parse_check_ids(self.node_checks.iter().flatten())?,

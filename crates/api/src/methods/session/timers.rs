@@ -91,6 +91,7 @@ impl Timers {
         // Rebuild the map, which drops the timers of entries that no longer exist.
         let (now, before) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
+            // A timer starts when a scan first sees it, so it can only run longer than promised.
             let deadline = before.get(&timer).copied().unwrap_or(now + timer.1);
             self.deadlines.insert(timer, deadline);
             deadline <= now
@@ -127,6 +128,8 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
                 Ok(status) => status.term,
                 Err(_) => return,
             };
+            // Cancel the loop as soon as this leadership ends, including a new term on the same
+            // server.
             tokio::select! {
                 () = run_expiry_loop(&server, &expired) => {}
                 _ = status.wait_for(|status| !status.is_leader() || status.term != term) => {}
@@ -138,6 +141,7 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
 }
 
 async fn run_expiry_loop(server: &Server, expired: &Counter) {
+    // Subscribe before the first scan, so that no change is missed.
     let mut sessions = server.reader.watch(&Sessions::scope_of(None).into());
     let mut delays = server.reader.watch(&LockDelays::prefix_scope("").into());
     let mut has_failed = false;
@@ -148,12 +152,14 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
         if !expiries.is_empty() {
             let result = commit(server, expiries, expired).await;
             if let Err(error) = &result {
+                // Log only the first of a run of failures.
                 if !has_failed {
                     tracing::warn!("failed to expire sessions or lock-delays, will retry: {error}");
                 }
                 tokio::time::sleep_until(idle_until.max(clock::now() + RETRY_DELAY)).await;
             }
             has_failed = result.is_err();
+            // Scan again: the commit took time, and more timers may be due.
             continue;
         }
         tokio::select! {

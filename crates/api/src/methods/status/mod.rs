@@ -164,6 +164,7 @@ pub(super) async fn heartbeat(methods: &RpcService, call: Call<'_>) -> CallResul
         result = server.blocking_query(&blocking, &keys) => drop(result.map_err(MethodError::from)?),
         _ = status.wait_for(|status| status.leader.is_none()) => {}
     }
+    // Read again, so that the metadata is current whichever branch ended the wait.
     let (_, meta) = server
         .blocking_query(&non_blocking, &keys)
         .await

@@ -21,7 +21,7 @@ use herald_types::{Consistency, Datacenter, RequestContext};
 
 /// Maximum number of operations in one transaction.
 const MAX_OPERATIONS: usize = 128;
-/// Maximum size of a transaction's results in bytes, as estimated by [`bytes_of`].
+/// Maximum size of a transaction's results in bytes, as estimated by `estimate_bytes`.
 const MAX_RESULTS_BYTES: usize = 48 << 20;
 /// Estimated size of a result, excluding its key and value.
 const RESULT_OVERHEAD_BYTES: usize = 160;
@@ -52,7 +52,10 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 "Transaction contains too many operations ({count} > {MAX_OPERATIONS})"
             )));
         }
+        // Encode first, because validation consumes the operations and a follower must forward
+        // them.
         let (encoded, mut steps, mut failures) = (encode(&request), Vec::new(), Vec::new());
+        // Validate every operation, so that the reply lists all errors.
         for (position, operation) in request.operations.into_iter().enumerate() {
             match operation.validate() {
                 Ok(step) if WRITES || !step.verb().is_write() => steps.push(step),
@@ -85,6 +88,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     None => deregister_permissions(&step.entry, state),
                 },
             };
+            // A read verb needs only read permission on the same resources.
             let writes = step.verb().is_write();
             all.extend(permissions.into_iter().map(|permission| Permission {
                 writes,
@@ -128,6 +132,8 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             Err(TxnFailures(failures)) => (Vec::new(), failures),
         };
         let (datacenter, bytes) = (server.config.datacenter.clone(), estimate_bytes(&found));
+        // A few `get-tree` operations can repeat the whole store, so check before encoding
+        // anything.
         if bytes > MAX_RESULTS_BYTES {
             let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
             return Err(results_unavailable(WRITES, &reason));
@@ -146,6 +152,7 @@ async fn commit(
     server: &Server,
     context: &RequestContext,
 ) -> Result<Result<TxnResults, TxnFailures>, MethodError> {
+    // Apply the same size limit and lock-delay wait as for a single KV write.
     for step in &steps {
         if let Step::Key(operation) = step {
             kv::prepare(operation, server).await?;
@@ -159,6 +166,7 @@ async fn commit(
             Some(Reply::Transaction(results)) => results,
             _ => TxnResults { found: None },
         })),
+        // A rolled-back transaction is a normal reply with errors, not a failed call.
         Err(MethodError::Rejected(store::StoreError::Transaction(refusal))) => Ok(Err(refusal)),
         Err(error) => Err(error),
     }
@@ -172,6 +180,7 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
         "has succeeded"
     };
     let text = format!("the transaction {done}, but its results cannot be given: {reason}");
+    // Use `Failed`, the variant that tells the caller that a write may have been applied.
     RemoteError::Failed(text).into()
 }
 
@@ -182,12 +191,14 @@ fn estimate_bytes(results: &[StepResult]) -> usize {
         bytes += RESULT_OVERHEAD_BYTES + more;
         bytes <= MAX_RESULTS_BYTES
     };
+    // `all` is used only to stop early; the result is the running total.
     let _fits = results.iter().all(|found| match found {
         StepResult::Key(key, row) => count(key.len() + row.value.value.len()),
         StepResult::Tree(prefix, entries) => {
             (entries.list(prefix)).all(|(key, row)| count(key.len() + row.value.value.len()))
         }
         StepResult::Catalog(entry, node) => {
+            // Fall back to half the maximum, so that the sum cannot overflow.
             count(node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2))
         }
     });

@@ -178,6 +178,7 @@ impl TxnOperation<'_> {
                 } = *operation;
                 name.service_id = id_or_name(&service.id, &service.service, "service")?;
                 let index = service.modify_index;
+                // A service or check operation must leave the node itself unchanged.
                 (register.node, register.service, register.skip_node_update) =
                     (node, Some(service), true);
                 ("Service", verb, index)
@@ -192,12 +193,14 @@ impl TxnOperation<'_> {
             }
             _ => return Err("an operation must have one of KV, Node, Service and Check".to_owned()),
         };
+        // The lock and tree verbs apply only to keys.
         let Ok(known @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) =
             verb.parse()
         else {
             return Err(format!("unknown {kind} verb {verb:?}"));
         };
         name.node.clone_from(&register.node);
+        // A get or a delete needs only the entry's identity, so skip validating the rest.
         let registration = known.sets_value().then(|| register.validate()).transpose();
         Ok(Step::Catalog(Box::new(CatalogStep {
             verb: known,

@@ -49,6 +49,8 @@ fn fault(method: &str, list: &[MethodEntry]) -> ServiceError {
             "Roots" | "Sign" | "ConfigurationGet" | "ConfigurationSet" | "SignIntermediate",
         ) => "Connect must be enabled in order to use this endpoint",
         (group, _) => {
+            // Go's `net/rpc` words the error differently if the service exists but the method does
+            // not.
             let mut groups = list.iter().filter_map(|(name, _)| name.split('.').next());
             let known = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
             let missing = if known { "method" } else { "service" };
@@ -90,6 +92,7 @@ pub(super) fn snapshot(methods: &RpcService, request: &[u8]) -> Vec<u8> {
 }
 
 fn snapshot_error(methods: &RpcService, request: &SnapshotRequest<'_>) -> String {
+    // As in Consul, the datacenter is checked before the operation.
     if request.datacenter != methods.api.datacenter().as_str() {
         return MethodError::NoPathToDatacenter.to_string();
     }
@@ -103,6 +106,7 @@ fn snapshot_error(methods: &RpcService, request: &SnapshotRequest<'_>) -> String
 fn quote_rune(number: i64) -> String {
     let character = u32::try_from(number).ok().and_then(char::from_u32);
     let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
+    // These escapes match Go's `%q`.
     let inner = match character {
         '\u{7}' => "\\a".to_owned(),
         '\u{8}' => "\\b".to_owned(),

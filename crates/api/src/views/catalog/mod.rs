@@ -92,6 +92,8 @@ impl ViewCatalog {
         diff.replace(update);
         let (operations, indexes) = (diff.operations, diff.node_indexes);
         self.apply(operations)?;
+        // Record the indexes only after the command has succeeded, so that a failure changes
+        // nothing.
         self.nodes.extend(indexes);
         self.services.insert(name.clone(), index);
         self.forget_nodes(&before, name);
@@ -103,6 +105,7 @@ impl ViewCatalog {
     /// # Errors
     /// [`UpdateError`].
     pub(super) fn drop_service(&mut self, name: &ServiceName) -> Result<(), UpdateError> {
+        // An empty update with the highest index removes every instance.
         self.put_service(name, &Catalog::default(), Index(u64::MAX))?;
         self.services.remove(name);
         Ok(())
@@ -114,6 +117,7 @@ impl ViewCatalog {
     /// [`UpdateError`].
     pub(super) fn put_node(&mut self, node: &Node, index: Index) -> Result<(), UpdateError> {
         let mut indexes = self.indexes_of(&node.name);
+        // A service update may already have brought a newer version of the node.
         if indexes.node <= index {
             let registration = register_node(node, Vec::new());
             self.apply(vec![registration.into()])?;
@@ -160,6 +164,7 @@ impl ViewCatalog {
         if operations.is_empty() {
             return Ok(());
         }
+        // This catalog has indexes of its own, unrelated to those of the servers.
         let index = Index(self.writer.applied().0 + 1);
         let command = Command::new(0, operations);
         let outcomes = self.writer.apply(vec![(index, command)])?;
@@ -214,6 +219,7 @@ impl ServiceDiff<'_> {
         let name = &entry.node.name;
         let current = self.before.node(name);
         let mut indexes = self.views.indexes_of(name);
+        // The checks have their own index, because a node view updates the node without them.
         if indexes.checks <= self.index {
             indexes.checks = self.index;
             let checks = entry.node_checks();
@@ -226,6 +232,7 @@ impl ServiceDiff<'_> {
                 }
             }
             let mut registration = register_node(&entry.node, checks);
+            // A node view may have a newer node even though these checks are the newest.
             registration.skip_node_update = indexes.node > self.index;
             self.register(registration);
             if current.is_some_and(|it| it.unreachable) != entry.unreachable {
@@ -248,9 +255,11 @@ impl ServiceDiff<'_> {
             if other != self.name && self.views.index_of(other) > self.index {
                 return;
             }
+            // Skip unchanged instances: most updates change only a few.
             if other == self.name && known.is_same(instance) {
                 return;
             }
+            // A registration only adds checks, so remove those that have disappeared.
             for check in &known.checks {
                 if entry.check(&check.check.id).is_none() {
                     let id = check.check.id.clone();
@@ -263,6 +272,7 @@ impl ServiceDiff<'_> {
         let checks = checks.filter(|it| !self.has_newer_owner(current, &it.check.id, id));
         let checks = checks.map(|it| it.check.clone()).collect();
         self.register(Registration {
+            // `put_node` has already decided whether to update the node.
             skip_node_update: true,
             service: Some((*instance.service).clone()),
             ..register_node(&entry.node, checks)
@@ -309,6 +319,7 @@ impl ServiceDiff<'_> {
                 .get(node)
                 .is_some_and(|indexes| indexes.has_view);
             let others = entry.is_some_and(|it| it.instances().count() > ids.len());
+            // Removing the node removes its instances too.
             if !has_view && !others && !rows.contains_key(node) {
                 self.remove(Deregistration::Node(node.clone()));
                 continue;

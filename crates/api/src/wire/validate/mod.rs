@@ -33,6 +33,7 @@ impl RegisterRequest<'_> {
             ..Node::default()
         };
         let node = node.into_model()?;
+        // As in Consul, a request may set both `Check` and `Checks`.
         let checks = self.checks.into_iter().flatten().chain(self.check);
         let checks = checks.map(|it| validate_check(it, &node.name));
         let registration = Registration {
@@ -64,6 +65,7 @@ impl DeregisterRequest<'_> {
 
 fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     let tagged = row.tagged_addresses.iter().flat_map(|all| &all.0);
+    // Check the ports here, because `into_model` turns an invalid one into 0.
     for port in [row.port].into_iter().chain(tagged.map(|(_, at)| at.port)) {
         u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
     }
@@ -88,6 +90,7 @@ fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, Re
     if row.id.is_empty() {
         row.id.clone_from(&row.name);
     }
+    // As in Consul, a check is critical until it is known to pass.
     if row.status.is_empty() {
         row.status = Status::Critical.as_str().into();
     }

@@ -117,6 +117,7 @@ impl Tls {
         let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
         let authorities = Arc::new(credentials::load_roots(file, directory)?);
         let acceptor = build_acceptor(config, &authorities)?;
+        // Without a verify setting, TLS only encrypts: any server certificate is accepted.
         let trust = if config.verify_server_hostname {
             Trust::Named(authorities)
         } else if config.verify_outgoing {
@@ -137,6 +138,7 @@ impl Tls {
     #[must_use]
     pub fn for_datacenter(&self, datacenter: &Datacenter) -> Self {
         let own = self.server_name.to_str();
+        // The name has the form `server.<datacenter>.<domain>`, and the domain may contain dots.
         let domain = own.splitn(3, '.').nth(2).unwrap_or_default();
         // If that is not a valid DNS name, only a certificate of the local datacenter is accepted.
         let name = ServerName::try_from(format!("server.{datacenter}.{domain}"));
@@ -222,6 +224,7 @@ fn build_acceptor(
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Versions)?;
+    // Request a client certificate only when it is verified; `is_verified` relies on that.
     let builder = if config.verify_incoming {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider);
         builder.with_client_cert_verifier(verifier.build()?)

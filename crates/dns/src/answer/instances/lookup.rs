@@ -97,6 +97,7 @@ impl<'v> Candidates<'v> {
     /// Returns the members of `subset` that have all `tags`.
     #[inline]
     fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
+        // Usually no node is marked unreachable, which leaves only one group to answer from.
         let eligible = subset.if_all_reachable();
         Self {
             subset,
@@ -122,6 +123,7 @@ impl<'v> Candidates<'v> {
         if let Some(order) = self.order {
             return Selection::in_order(self.eligible, kind, order, scratch, random);
         }
+        // No subset is indexed by several tags, so the matching instances are listed first.
         if let Some(tags) = self.tags {
             scratch.list(self.eligible, &spans, |view| tags.matches(view));
         }
@@ -200,6 +202,7 @@ impl<'v> Candidates<'v> {
         kind: RecordKind,
     ) -> usize {
         let shared = match kind {
+            // SRV records on a shared address still differ by port.
             RecordKind::Target | RecordKind::Host => 0,
             RecordKind::V4 | RecordKind::V6 | RecordKind::Any => self.eligible.duplicates(),
         };
@@ -256,6 +259,7 @@ impl<'v> ServiceMatch<'v> {
         match self.candidates.tags {
             _ if std::ptr::eq(self.candidates.subset, &raw const self.view.all) => Vec::new(),
             Some(_) => tags.into_iter().map(Box::from).collect(),
+            // The labels matched as a single tag that contains dots.
             None => vec![tags.join(&b'.').into()],
         }
     }
@@ -274,6 +278,8 @@ pub(crate) fn resolve<R>(
     }
     match resolve_any_spelling(context, state, name, &(0..labels), on_match) {
         Ok(result) => Ok(result),
+        // A prefix is stripped only after the exact name failed, so it never shadows a registered
+        // tag.
         Err((NoMatch::Missing, on_match)) if labels > 1 => {
             resolve_prefixed(context, state, name, labels, on_match)
         }
@@ -320,6 +326,7 @@ fn resolve_with_underscores<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> 
         .flatten();
     let with_both = with_service.as_ref();
     let with_both = with_both.and_then(|name| name.with_underscores(tags.clone()));
+    // The service and the tags may each be registered with either spelling.
     let spellings = [with_service, name.with_underscores(tags), with_both];
     for spelling in spellings.iter().flatten() {
         on_match = match resolve_exact(context, state, spelling, labels, on_match) {
@@ -362,10 +369,13 @@ fn resolve_prefixed<R>(
         });
         match found {
             Ok(result) => return Ok(result),
+            // Without the full scan the name might exist, so it must not be reported as missing.
             Err((NoMatch::TooExpensive, _)) => return Err(NoMatch::TooExpensive),
             Err(_) => {}
         }
     }
+    // What remains is `<hex>.<service>`, an SRV target, or `_tcp.<service>`, the parent of the form
+    // above.
     let ip = query_name::parse_hex_address(first);
     if ip.is_none() && !is_protocol(first) {
         return Err(NoMatch::Missing);
@@ -391,6 +401,8 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     labels: &Range<usize>,
     on_match: F,
 ) -> Result<R, (NoMatch, F)> {
+    // Try `_service._tag` first. If that fails, the underscores may be part of the registered
+    // names.
     let rfc2782 = ServiceLabels::rfc2782(name, labels);
     if let Some(form) = rfc2782
         && let TagLabels::One(tag) = form.tags

@@ -65,6 +65,7 @@ pub(crate) fn find_tagged<'v>(
         Some(subset) if exists(subset, Tags(labels), is_registered) => {
             TagMatch::AllTags(subset, Tags(labels))
         }
+        // With a tag `v1.0`, the name `0.<service>` is the parent of an existing name.
         _ if view.is_tag_suffix(tag) => TagMatch::EmptyNonTerminal,
         _ => TagMatch::Missing,
     }
@@ -96,6 +97,7 @@ fn scan_cost(view: &ServiceView, rarest: &Subset) -> usize {
 
 fn exists(subset: &Subset, tags: Tags<'_>, is_registered: impl FnOnce(Tags<'_>) -> bool) -> bool {
     let has_all = subset.has(|view| tags.matches(view));
+    // Views hold only eligible instances, but the name also exists if all its matches are excluded.
     has_all || (subset.excluded() > 0 && is_registered(tags))
 }
 
@@ -140,9 +142,11 @@ impl Exclusions {
             }
             reasons.instances += 1;
             *match worst {
+                // Maintenance is a critical check too, so it must be tested first.
                 _ if maintenance => &mut reasons.maintenance,
                 Status::Critical => &mut reasons.critical,
                 Status::Warning => &mut reasons.warning,
+                // A passing instance can be excluded only because its record cannot be encoded.
                 Status::Passing => &mut reasons.unencodable,
             } += 1;
         }

@@ -57,10 +57,12 @@ pub(crate) fn write_service_addresses(
             let truncated = limit.is_some();
             return AddressOutcome::Done { truncated };
         }
+        // An upper bound on the records that fit, from which the selection chooses its algorithm.
         let capacity = message.remaining() / MIN_ADDRESS_RECORD_BYTES;
         let selection = pool.select(context, state, kind, capacity);
         if selection.has_remaining() {
             let (answered, limit) = write_addresses(context, message, destination, kind, selection);
+            // Addresses missing from the additional section do not make the answer partial.
             if let Some(limit) = limit
                 && destination.section == Section::Answer
             {
@@ -81,6 +83,7 @@ pub(crate) fn write_service_addresses(
     if pool.count(context, state, RecordKind::Any) > 0 {
         return AddressOutcome::Done { truncated: false };
     }
+    // A name can have only one CNAME, so pick one of the host names at random.
     let Some((_, instance)) = pool.select(context, state, RecordKind::Host, 1).next() else {
         return AddressOutcome::Done { truncated: false };
     };
@@ -178,6 +181,7 @@ fn write_cname(
     ) {
         Ok(span) => AddressOutcome::Alias(span),
         Err(WriteError::Full) => AddressOutcome::Done { truncated: true },
+        // A smaller answer or TCP would not help, so TC stays clear.
         Err(WriteError::Unencodable) => {
             state.count_unencodable();
             AddressOutcome::Done { truncated: false }

@@ -34,6 +34,7 @@ pub(crate) fn follow(
     let mut name = std::mem::take(&mut state.alias_name);
     let mut followed = [None; MAX_DEPTH];
     let mut span = alias;
+    // Assume that the chain stays unfinished; each exit that completes it clears `pending`.
     let (mut truncated, mut pending) = (false, Some(PendingAlias::Internal));
     let start = message.mark();
     for depth in 0..MAX_DEPTH {
@@ -41,6 +42,7 @@ pub(crate) fn follow(
         let mut earlier = followed.iter().flatten();
         let is_loop =
             earlier.any(|span: &NameSpan| message.name_bytes(*span).eq_ignore_ascii_case(host));
+        // The slow path could not complete a loop or an invalid name either.
         if is_loop || message.is_question(host) || name.parse(host).is_none() {
             pending = None;
             break;
@@ -54,6 +56,7 @@ pub(crate) fn follow(
                 pending = Some(PendingAlias::External);
                 break;
             }
+            // These zones are left to the slow path.
             ZoneMatch::Reverse(_) | ZoneMatch::Static => break,
         };
         let destination = RecordTarget {
@@ -115,12 +118,15 @@ fn resolve(
     let settings = context.settings;
     let zone_label = name.label_count() - zone.label_count;
     let (subject, span) = QueryName::parse(name, zone_label, settings);
+    // In a remote datacenter's catalog, a name without a datacenter label still means the local
+    // one.
     let is_answered_here = match span {
         Named::Local => true,
         Named::Unspecified => !settings.is_remote,
         Named::Remote => false,
     };
     match subject {
+        // An `addr` name carries its own answer, whatever its datacenter.
         QueryName::Address(ip) => {
             let truncated = matches_qtype(context.qtype, ip)
                 && message

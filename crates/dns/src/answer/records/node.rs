@@ -43,6 +43,7 @@ pub(crate) fn answer(
     if matches!(context.qtype, rtype::TXT | rtype::ANY) {
         truncated |= write_metadata(message, destination, node).is_err();
     }
+    // Finish first: the authority section must precede the additional section.
     let outcome = zone::finish_answer(context, message, name, labels, truncated);
     let allows_additional = matches!(context.qtype, rtype::A | rtype::AAAA) && !truncated;
     if allows_additional && context.settings.additional_txt {

@@ -45,6 +45,7 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     // In a `reverse_zones` zone, the parents of the catalog's addresses must continue to exist. A
     // recursor would deny those in private ranges (RFC 6303).
     let is_own_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
+    // DS and DNSKEY records can only come from the recursors.
     !is_own_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
 }
 
@@ -65,12 +66,14 @@ pub(crate) fn answer(
     let apex = NameParts::question_suffix(name, apex_label);
     let owner = match parse(name) {
         ReverseName::Prefix => return Some(zone::write_negative(message, Rcode::NoError, apex)),
+        // An IPv4-mapped IPv6 address is looked up as IPv4.
         ReverseName::Address(ip) => state.owner_of(ip.to_canonical()),
         ReverseName::Other => None,
     };
     let Some(owner) = owner else {
         return (!may_recurse).then(|| zone::write_negative(message, Rcode::NxDomain, apex));
     };
+    // The name exists, so other types get NODATA and not NXDOMAIN.
     if !matches!(context.qtype, rtype::PTR | rtype::ANY) {
         return Some(zone::write_negative(message, Rcode::NoError, apex));
     }
@@ -149,6 +152,7 @@ fn parse_v4(name: &Name) -> Option<IpAddr> {
     for (label, byte) in bytes.iter_mut().rev().enumerate() {
         let digits = name.label(label);
         let is_padded = digits.len() > 1 && digits.starts_with(b"0");
+        // Check the digits explicitly, because `parse` would accept `+1` and `01`.
         let is_number = digits.iter().all(u8::is_ascii_digit) && !is_padded;
         *byte = std::str::from_utf8(digits)
             .ok()

@@ -24,12 +24,14 @@ pub(crate) fn answer(
     implied: bool,
 ) -> Option<Outcome> {
     let outcome = lookup::resolve(context, state, name, labels, |state, found| {
+        // Every eligible instance has an SRV record, so this counts them all.
         if found.candidates.count(context, state, RecordKind::Target) == 0 {
             state.query.exclusions = found.exclusions(state);
             return None;
         }
         Some(write_records(context, state, message, &found, implied))
     });
+    // A service that is not registered here can fail over too.
     if matches!(outcome, Ok(None) | Err(NoMatch::Missing))
         && state.try_defer(lookup::split_service_name(name, labels).0)
     {
@@ -38,6 +40,8 @@ pub(crate) fn answer(
     let owner = || NameParts::question_suffix(name, labels);
     Some(match outcome {
         Ok(Some(truncated)) => zone::finish_answer(context, message, name, labels, truncated),
+        // The service exists but no instance is eligible: NODATA, with the reasons in an extended
+        // error.
         Ok(None) => Outcome {
             error: Some(EdeCode::Other),
             ..zone::write_negative(message, Rcode::NoError, owner())

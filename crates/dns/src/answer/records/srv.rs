@@ -37,9 +37,11 @@ pub(crate) fn write_answer(
     let mut glue = std::mem::take(&mut state.glue);
     glue.clear();
     let limit = write_srv_records(context, state, message, found, &mut glue);
+    // A message that could not hold all SRV records has no space for additional ones.
     if limit != Some(AnswerLimit::MessageSize) {
         let complete = write_glue(message, &glue, ttl)
             .and_then(|()| write_cname_chains(context, state, message, ttl, &glue));
+        // Metadata is the least important, so it is added only if nothing else was omitted.
         if complete.is_ok() && limit.is_none() && glue.iter().any(|glue| glue.has_txt) {
             let mark = message.mark();
             if write_metadata(message, candidates, ttl, &mut glue).is_err() {
@@ -68,6 +70,7 @@ fn write_srv_records(
         glue,
         unencodable: 0,
     };
+    // A single instance needs no shuffling.
     let truncated = if let Some(instance) = candidates.single(context, RecordKind::Target) {
         records.write_instance(0, instance).is_break()
     } else {
@@ -75,6 +78,7 @@ fn write_srv_records(
         let mut selection = candidates.select(context, state, RecordKind::Target, capacity);
         selection.any(|(position, instance)| records.write_instance(position, instance).is_break())
     };
+    // The selection borrowed `state` while records were written, so these are counted afterwards.
     for _ in 0..records.unencodable {
         state.count_unencodable();
     }
@@ -135,6 +139,7 @@ impl SrvWriter<'_, '_> {
                 has_txt: self.context.settings.additional_txt && !instance.node.txt.is_empty(),
             }),
             Err(WriteError::Full) => return ControlFlow::Break(()),
+            // One unencodable instance must not hide the others.
             Err(WriteError::Unencodable) => self.unencodable += 1,
         }
         ControlFlow::Continue(())
@@ -164,10 +169,8 @@ fn target<'v>(
     }
 }
 
-/// Returns a target below the query name, in the form that [`NoMatch::Address`] recognizes, or
-/// `None` for a host name. IPv4 is preferred, because most clients can reach it.
-///
-/// [`NoMatch::Address`]: super::lookup::Absence::Address
+/// Returns a target below the query name, in the form that `NoMatch::Address` recognizes, or `None`
+/// for a host name. IPv4 is preferred, because most clients can reach it.
 fn target_below<'v>(
     below: &'v [u8],
     instance: &InstanceView,
@@ -224,6 +227,7 @@ fn write_cname_chains(
             owner: NameParts::Existing(glue.target),
             ttl,
         };
+        // The client needs the target's address of either family, not its SRV records.
         let context = Context {
             qtype: rtype::ANY,
             ..*context
@@ -272,6 +276,7 @@ fn write_node_metadata(
     let mut owner = name.map_or(NameParts::Node(labels), NameParts::Existing);
     for rdata in &node.txt {
         match message.write_raw_record(Section::Additional, owner, rtype::TXT, ttl, rdata) {
+            // Later records point to this owner name instead of repeating it.
             Ok(span) => owner = NameParts::Existing(span),
             Err(WriteError::Full) => return Err(WriteError::Full),
             // The node's name cannot be encoded, so the SRV record goes without metadata.

@@ -49,6 +49,7 @@ pub(crate) fn answer_apex(
     match context.qtype {
         rtype::SOA => {
             let written = message.write_soa(Section::Answer, NameParts::Question, serial());
+            // The NS records are optional here, so omitting them does not set TC.
             write_name_servers(context, state, message, Section::Authority);
             Outcome::answered(written == Err(WriteError::Full))
         }
@@ -115,6 +116,7 @@ fn write_name_servers(
     section: Section,
 ) -> bool {
     let ttl = context.settings.node_ttl;
+    // Only a node whose name is a single valid label can be a name server's target.
     let servers = pick_servers(context, state, |node| is_dns_label(node.name.as_str()));
     let mut targets: [Option<(NameSpan, &NodeView)>; MAX_NAME_SERVERS] = [None; MAX_NAME_SERVERS];
     let mut truncated = false;
@@ -130,6 +132,8 @@ fn write_name_servers(
             Err(WriteError::Unencodable) => state.count_unencodable(),
         }
     }
+    // Glue is written last, because sections must be in order. It is optional, so errors are
+    // ignored.
     for (entry, node) in targets.into_iter().flatten() {
         for ip in addresses(node) {
             let _ = message.write_address(Section::Additional, NameParts::Existing(entry), ttl, ip);
@@ -171,6 +175,7 @@ fn pick_servers(
     for (_, instance) in selection {
         let node = &instance.node;
         let is_same_node = |other: &Arc<NodeView>| other.name == node.name;
+        // Several server instances on one node would yield the same record twice.
         if !is_usable(node) || servers.iter().flatten().any(is_same_node) {
             continue;
         }
@@ -198,6 +203,7 @@ fn lowercase_label<'l>(node: &NodeView, label: &'l mut [u8; 64]) -> Option<&'l [
 /// Returns the SOA serial. It is the current time, since the zone changes constantly.
 fn serial() -> u32 {
     let seconds = clock::since_epoch().as_secs();
+    // Serials wrap around at 32 bits (RFC 1982).
     u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or(0)
 }
 

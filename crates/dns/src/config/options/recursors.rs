@@ -49,6 +49,7 @@ impl RecursorOptions {
     /// (RFC 5358).
     #[inline]
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
+        // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.
         let is_private = match client.to_canonical() {
             IpAddr::V4(ip) => {
                 // 100.64.0.0/10 (RFC 6598) is common for pods and overlay networks.

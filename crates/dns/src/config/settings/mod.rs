@@ -157,6 +157,8 @@ impl Settings {
             MIN_UDP_BYTES.into(),
             u16::MAX.into(),
         )?;
+        // The names above a zone exist as empty non-terminals (RFC 8020), so they are collected
+        // once here.
         let apexes = catalog_zones.iter().map(|zone| &zone.wire);
         let apexes = apexes.chain(&static_zones);
         Ok(Self {
@@ -232,8 +234,8 @@ impl Settings {
         self.has_recursors() && self.recursors.allows(client)
     }
 
-    /// Returns the maximum UDP reply size for `client`, which advertised `accepted`. Without EDNS
-    /// it is 512.
+    /// Returns the maximum UDP reply size for `client`, given the EDNS size that it advertised.
+    /// Without EDNS it is 512.
     pub(crate) fn max_datagram_bytes(&self, client: IpAddr, accepted: Option<u16>) -> u16 {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
         let accepted = accepted.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
@@ -253,6 +255,7 @@ impl Settings {
 
     /// Returns the zone that `name` belongs to. The longest suffix wins.
     pub(crate) fn match_zone(&self, name: &Name) -> ZoneMatch<'_> {
+        // `alt_domain` may lie below `domain` or above it, so both can match.
         let catalog = self
             .catalog_zones
             .iter()
@@ -260,11 +263,13 @@ impl Settings {
             .max_by_key(|zone| zone.label_count);
         let (zone_match, depth) = match catalog {
             Some(zone) => (ZoneMatch::Catalog(zone), zone.label_count),
+            // Reverse zones are sorted longest first, so the first match is the best.
             None => match self.reverse_zones.iter().find(|zone| zone.covers(name)) {
                 Some(zone) => (ZoneMatch::Reverse(zone), zone.label_count),
                 None => (ZoneMatch::External, 0),
             },
         };
+        // Without static zones this is `None`, which skips the hash lookups.
         let longer = self
             .max_static_zone_labels
             .filter(|_| self.in_static_zone(name, depth, &zone_match));
@@ -307,6 +312,7 @@ impl Settings {
     /// `web.service.consul.consul`. Resolvers with a search list send such names, and they never
     /// exist.
     pub(crate) fn repeats_zone(&self, name: &Name, zone_label: usize) -> bool {
+        // A datacenter that is named like the zone is not a repetition.
         self.catalog_zones.iter().any(|zone| {
             zone_label
                 .checked_sub(zone.label_count)
@@ -355,11 +361,13 @@ fn encode_label(text: &str) -> Box<[u8]> {
 }
 
 fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>, SettingsError> {
+    // Leave space for the longest generated name, `<hex>.addr.<datacenter>.<zone>`.
     let max_bytes = MAX_NAME_BYTES - ADDRESS_LABELS_BYTES - datacenter_label.len();
     let zone = |key: &'static str, text: &str| {
         let wire = wire_from_text(text, max_bytes)
             .map_err(|source| SettingsError::Domain { key, source })?;
         match wire.len() {
+            // A single byte is the root label alone.
             1 => Err(SettingsError::Root { key }),
             _ => Ok(Zone::catalog(wire, datacenter_label)),
         }
@@ -382,6 +390,7 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
     let key = "dns_config.reverse_zones";
     let standard = ["in-addr.arpa.", "ip6.arpa.", "arpa."];
     let mut zones = Vec::new();
+    // The standard zones are always appended, so that every name below `arpa.` has an SOA owner.
     for text in texts.iter().map(String::as_str).chain(standard) {
         let wire = wire_from_text(text, MAX_NAME_BYTES)
             .map_err(|source| SettingsError::Domain { key, source })?;

@@ -21,7 +21,7 @@ const STRIDE: usize = 65_536 + 3 * 64;
 /// Whether to wait for the first datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Block until one arrives, for at most [`super::socket::POLL_TIMEOUT`].
+    /// Block until one arrives, for at most `POLL_TIMEOUT`.
     First,
     /// Do not block.
     No,

@@ -100,6 +100,7 @@ impl LoadShedder {
 
     /// Closes the window if its time is up, and returns the buffer size that follows from it.
     fn roll_window(&mut self, now: Duration) -> Option<usize> {
+        // Measure more often while shrunk, so that the size adapts and recovers quickly.
         let length = if self.is_shrunk() {
             self.deadline / WINDOWS_PER_DEADLINE
         } else {
@@ -119,7 +120,10 @@ impl LoadShedder {
             }
             Some(_) => {}
         }
+        // A window without batches says nothing, so the size stays.
         let wait = window.sum.checked_div(window.batches)?;
+        // A shrunk buffer keeps waits short by itself, so then only an empty queue proves that the
+        // overload is over.
         self.is_standing = !window.emptied && (self.is_shrunk() || window.min_wait > self.target);
         match (self.is_standing, self.is_shrunk()) {
             (true, true) => Some(self.adjust(wait)),
@@ -130,6 +134,7 @@ impl LoadShedder {
 
     /// Returns the next size of a shrunk buffer in which queries waited `wait` on average.
     fn adjust(&self, wait: Duration) -> usize {
+        // Leave a band around half the target, so that the size settles instead of oscillating.
         if wait > self.target * 3 / 4 {
             self.shrink(wait)
         } else if wait < self.target / 4 {

@@ -106,6 +106,7 @@ impl BatchIo for MmsgSocket {
 impl<A: AddressFamily> Headers<A> {
     fn new(socket: Arc<DnsSocket>) -> Self {
         let incoming = receive_headers(&socket);
+        // Only a wildcard socket sends a control message, to set the source address.
         let space = match (socket.is_wildcard(), socket.is_ipv6()) {
             (false, _) => None,
             (true, false) => Some(cmsg_space!(libc::in_pktinfo)),
@@ -154,12 +155,14 @@ impl<A: AddressFamily> Headers<A> {
             info.as_slice(),
             MsgFlags::empty(),
         );
+        // An error means that the first datagram was rejected.
         (group, sent.map_or(0, Iterator::count))
     }
 
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()> {
         batch.clear();
         let flags = match wait {
+            // Without this flag, `recvmmsg` would block until the whole batch is full.
             Wait::First => MsgFlags::MSG_WAITFORONE,
             Wait::No => MsgFlags::MSG_DONTWAIT,
         };
@@ -199,6 +202,7 @@ impl<A: AddressFamily> Headers<A> {
             from = first;
             let (group, sent) = self.send_group(batch, first, local);
             let tried = group.slots.iter().take(group.length);
+            // Slots after the rejected one stay pending for the next call.
             for (order, index) in tried.enumerate().take(sent + 1) {
                 let (Some(pending), Some(slot)) =
                     (pending.get_mut(*index), batch.slots_mut().get_mut(*index))
@@ -255,6 +259,8 @@ fn fill_slot<A: AddressFamily>(
     slot.source = source.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
     slot.reply_length = 0;
     slot.local = None;
+    // `MAX` marks a missing timestamp. Such a query appears not to have waited, so it is never
+    // shed.
     slot.received = Duration::MAX;
     for control in message.cmsgs().into_iter().flatten() {
         match control {

@@ -131,6 +131,8 @@ impl<H: Handler> Worker<H> {
             for entry in &mut entries {
                 idle &= worker.poll_socket(entry, &mut batch, first) == 0;
             }
+            // With several sockets no receive blocks, so sleep in `poll` once all of them are
+            // empty.
             if idle && first == Wait::No {
                 // An error only means that the wait ended early.
                 let _ = poll(&mut ready, poll_timeout);
@@ -165,6 +167,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
 
     fn drain<L: BatchIo>(&mut self, entries: &mut [WorkerSocket<L>], batch: &mut Batch) {
         let start = clock::monotonic();
+        // The time limit keeps a continuing flood from delaying shutdown.
         for entry in entries {
             while clock::monotonic() - start < POLL_TIMEOUT {
                 if self.poll_socket(entry, batch, Wait::No) == 0 {
@@ -178,6 +181,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
     fn serve_batch<L: BatchIo>(&mut self, entry: &mut WorkerSocket<L>, batch: &mut Batch) {
         let now = clock::since_epoch();
         reset_implausible_timestamps(batch, now);
+        // Datagrams are in arrival order, so the first has waited longest.
         let oldest = batch.slots().first().map_or(now, |slot| slot.received);
         let decision = entry.shedder.observe(now, now.saturating_sub(oldest));
         self.row.batches.add(1);
@@ -187,6 +191,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
         self.row.shed.add(shed);
         let end = clock::since_epoch();
         self.row.send_errors.add(entry.io.send(batch));
+        // Record after sending, which zeroes the length of each reply that the kernel rejected.
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
             self.row
                 .record_answer(bytes, end.saturating_sub(slot.received), RowCounter::add);
@@ -262,6 +267,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
             }
             Reply::Slow | Reply::Forward | Reply::Transfer | Reply::Alias { .. } => {
                 self.row.slow.add(1);
+                // Built lazily, so that a rejected query does not touch the socket's reference
+                // count.
                 let reply_target = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);
                 self.slow_path
                     .submit(reply, &received, buffer, reply_target)

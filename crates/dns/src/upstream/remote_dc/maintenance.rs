@@ -46,6 +46,7 @@ pub(super) async fn run(datacenters: Datacenters) {
             continue;
         }
         let deadline = clock::now() + ROUND_TIMEOUT;
+        // Retry a failed listing on every round; otherwise refresh only occasionally.
         if datacenters.listing_failed() {
             datacenters.refresh(LIST_TTL, deadline).await;
         } else if datacenters.is_partial() && is_used {
@@ -55,6 +56,8 @@ pub(super) async fn run(datacenters: Datacenters) {
             let (datacenters, datacenter) = (&datacenters, &datacenter);
             let services = stream::iter(services.into_iter().take(MAX_PREFETCHED));
             let fetch = async |service| {
+                // The deadline only stops new reads. Each started read gets its full timeout, or
+                // the datacenter would be marked unreachable.
                 if clock::now() < deadline {
                     datacenters
                         .fetch_name(
@@ -84,6 +87,7 @@ fn services_to_prefetch(
 ) -> BTreeMap<Datacenter, Vec<ServiceName>> {
     let mut by_datacenter = BTreeMap::<_, Vec<_>>::new();
     for (name, failover) in failovers {
+        // A client agent prefetches only for the services that its clients have queried.
         if !name.parse().is_ok_and(|it| catalog.service(&it).is_some()) {
             continue;
         }

@@ -1,9 +1,9 @@
 //! The remote datacenters as DNS sees them: which ones exist, and the views of those that are
 //! queried.
 //!
-//! Each watched datacenter has its own partial catalog, which `api::views` fills. `remote_state`
-//! holds a worker's state for them. `maintenance` is the task that prefetches failover views and
-//! stops unused ones.
+//! Each watched datacenter has its own partial catalog, which `herald_api::views` fills.
+//! `remote_state` holds a worker's state for them. `maintenance` is the task that prefetches
+//! failover views and stops unused ones.
 //!
 //! **Invariant**: at most [`MAX_WATCHED`] datacenters are watched, and the views of each are
 //! bounded.
@@ -134,6 +134,7 @@ impl Datacenters {
         let others = datacenters.into_iter().filter(|it| Some(it) != own);
         self.update(|list| {
             let mut before = list.known.take().unwrap_or_default();
+            // A datacenter that is still listed retains its running views.
             let entry = |datacenter| {
                 before
                     .remove_entry(&datacenter)
@@ -173,6 +174,7 @@ impl Datacenters {
             str::from_utf8(service).ok()?,
         );
         failovers.get(service).or_else(|| {
+            // A label has at most 63 bytes, and a worker must not allocate.
             let mut underscored = [0; 63];
             let underscored = underscored
                 .get_mut(..service.len())
@@ -204,6 +206,7 @@ impl Datacenters {
     pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
         let refreshed = async {
             let api = &self.0.backend.get()?.api;
+            // The lock is held during the fetch, so that concurrent callers share one request.
             let mut listed_at = self.0.listed_at.lock().await;
             if listed_at.is_none_or(|time| time + age <= clock::now()) {
                 let names = api
@@ -217,6 +220,7 @@ impl Datacenters {
         };
         let is_listed = matches!(timeout_at(deadline, refreshed).await, Ok(Some(())));
         self.0.listing_failed.store(!is_listed, Ordering::Relaxed);
+        // The `maintenance` task retries in the background.
         if !is_listed {
             self.0.wake.notify_one();
         }
@@ -251,6 +255,8 @@ impl Datacenters {
             // The datacenter may no longer exist.
             self.refresh(LIST_TTL, deadline).await;
         }
+        // A fresh read also fails if only the leader is missing, so it does not prove that the
+        // datacenter is down.
         if matches!(response, Err(_) | Ok(Err(ViewError::Read(_)))) && !fresh {
             watched.is_unreachable.store(true, Ordering::Relaxed);
         }
@@ -295,6 +301,8 @@ impl Datacenters {
         }
         self.update(|list| {
             let has_capacity = list.watched().count() < MAX_WATCHED;
+            // Check again under the lock, since another task may have started the views in the
+            // meantime.
             if let Some(entry @ None) = list.known.as_mut().and_then(|it| it.get_mut(datacenter))
                 && has_capacity
             {
@@ -345,6 +353,7 @@ impl WatchedDatacenter {
         let ((writer, catalog), tasks) = (open_client(), backend.tasks.child());
         // An empty partial catalog asserts nothing, so it needs no initial state.
         let freshness = Arc::new(Freshness::fresh());
+        // A new tracker counts as a leader and would never age, so start its clock.
         freshness.set_last_contact(Duration::ZERO);
         let is_unreachable = Arc::<AtomicBool>::default();
         let shared = (Arc::clone(&freshness), Arc::clone(&is_unreachable));

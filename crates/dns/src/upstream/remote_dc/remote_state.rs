@@ -87,6 +87,7 @@ impl RemoteStates {
     #[cold]
     fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
         let watched = match self.list.find(label) {
+            // A client agent without a list cannot tell yet whether the datacenter exists.
             None if self.list.known.is_none() && self.datacenters.is_partial() => {
                 return RemoteLookup::NotListed;
             }
@@ -97,6 +98,8 @@ impl RemoteStates {
         let remote = watched.and_then(|watched| {
             let mut state =
                 WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
+            // Known-missing names can then be answered on the worker, without another remote
+            // lookup.
             state.negative_cache = Some(watched.views.absent().clone());
             let settings = settings.for_datacenter(&watched.datacenter)?;
             Some(RemoteState {

@@ -17,6 +17,7 @@ impl Driver {
         match command {
             Command::Feed(input) => drop(self.feed(protocol, input)),
             Command::Apply(input, reply) => {
+                // An event changes no member, and publishing is linear in the size of the pool.
                 let changes_members = !matches!(input, Input::FireEvent { .. });
                 let outcome = self.feed(protocol, input);
                 if changes_members {
@@ -53,6 +54,7 @@ impl Driver {
     /// reason instead of the members, which it would otherwise add to its own pool.
     fn respond(&mut self, protocol: &mut Serf, remote_state: &RemoteState, reply: Sender<Vec<u8>>) {
         let Ok(remote) = remote_state.decode() else {
+            // Dropping `reply` makes the stream's task close the connection.
             return;
         };
         let response = match protocol.validate_push_pull(&remote) {
@@ -63,6 +65,7 @@ impl Driver {
             // A version mismatch needs no error: the peer sees it in the state.
             Ok(()) | Err(_) => encode_local_state(protocol, remote.join, true),
         };
+        // Respond before merging, so that the peer's own state is not echoed back to it.
         let _ = reply.send(response);
         if let Err(error) = self.feed(protocol, remote_state.merge_input(remote)) {
             let pool = self.shared.scope.as_str();
@@ -93,12 +96,14 @@ impl Driver {
         query: Query,
         reply: Sender<Result<QueryResponses, SerfError>>,
     ) {
+        // Queries whose callers have given up do not count towards the limit.
         self.queries.retain(|_, open| !open.reply.is_closed());
         if self.queries.len() >= MAX_QUERIES {
             let limit = MAX_QUERIES;
             let _ = reply.send(Err(SerfError::TooManyQueries { limit }));
             return;
         }
+        // With this count the query can finish as soon as every live member has responded.
         let members = protocol.members();
         let alive = members
             .iter()

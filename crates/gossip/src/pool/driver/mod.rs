@@ -133,10 +133,13 @@ impl Driver {
         let (max_streams, keyring_file) = (config.max_streams, config.keyring_file.clone());
         let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
         let (keys, operations) = mpsc::channel(keys::MAX_QUEUED_OPERATIONS);
+        // Packets and streams share one keyring, so that a key change applies to both immediately.
         let keyring = Arc::new(ArcSwapOption::from_pointee(config.keyring.clone()));
         let codec = PacketCodec::new(config.wire.clone(), Arc::clone(&keyring));
         let mut serf = make_protocol(&config, address, &admission, &saved_state, codec.overhead())?;
         let snapshot = Arc::new(Snapshot::default());
+        // Remote datacenters are known only through the WAN pool, so its failed members are
+        // restored too.
         if config.scope == Scope::Wan {
             wan_snapshot::restore(&mut serf, &mut saved_state, &snapshot);
         }
@@ -202,6 +205,7 @@ impl Driver {
             // Let other tasks run even under constant traffic.
             tokio::task::yield_now().await;
         }
+        // After a leave the agent may keep running, so stop the pool's other tasks explicitly.
         closing.cancel();
         for waiter in self.leave_waiters.drain(..) {
             // The caller may have given up.
@@ -233,6 +237,7 @@ impl Driver {
     fn deadline(&self) -> Instant {
         let protocol = self.shared.protocol();
         let mut deadline = protocol.deadline();
+        // Wake up for a member change whose publication was delayed.
         if protocol.members_version() != self.published_version {
             deadline = deadline.min(self.publish_due);
         }
@@ -242,6 +247,7 @@ impl Driver {
     /// Runs one iteration: handles packets, commands, timers and the backlog, then publishes any
     /// changes.
     fn step(&mut self, command: Option<Command>) {
+        // Lock through a clone, so that the guard does not borrow `self`.
         let shared = Arc::clone(&self.shared);
         let protocol = &mut *shared.protocol();
         // Read packets before running timers, so that an ack that has already arrived is not
@@ -250,6 +256,7 @@ impl Driver {
         if let Some(command) = command {
             self.handle_command(protocol, command);
         }
+        // Every loop here is bounded, so that no source of work can starve the others.
         for _ in 0..MAX_COMMANDS {
             match self.commands.try_recv() {
                 Ok(command) => self.handle_command(protocol, command),
@@ -306,6 +313,7 @@ impl Driver {
     fn handle_packet(&mut self, protocol: &mut Serf, bytes: usize, from: SocketAddr) {
         let (shared, pool_metrics) = (&self.shared, &self.shared.metrics);
         pool_metrics.record_received(bytes);
+        // Filter by address first, which is cheaper than decrypting.
         if !is_allowed(&shared.allowed_networks, from.ip()) {
             pool_metrics.record_dropped(PoolDropReason::Network);
             return;
@@ -325,11 +333,14 @@ impl Driver {
             pool_metrics.record_dropped(dropped);
             self.log_dropped(dropped, from, now);
         }
+        // Send acks now rather than after the whole batch, because the peer is timing them.
         self.execute_actions(protocol);
     }
 
     fn log_dropped(&mut self, dropped: DropReason, from: SocketAddr, now: Time) {
         let pool = self.shared.scope.as_str();
+        // Only undecryptable packets deserve a warning: they usually mean that members have
+        // different keys.
         if dropped != DropReason::Key {
             tracing::trace!(pool, "packet from {from} dropped: {dropped}");
         } else if let Some(count) = self.undecryptable.add(now) {
@@ -365,6 +376,7 @@ impl Driver {
             for request in self.actions.requests.drain(..) {
                 exchange::spawn_request(shared, request);
             }
+            // Take the notices out first, because handling one may append new actions.
             let notices = std::mem::take(&mut self.actions.notices);
             self.actions.clear();
             if notices.is_empty() {
@@ -384,12 +396,14 @@ impl Driver {
             .saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX));
         self.publish_due = self.shared.now() + delay;
         self.published_version = protocol.members_version();
+        // The fast probers are the live servers, so they change with the member list.
         if self.shared.scope == Scope::Lan {
             let input = swim::Input::FastProbe(FastProbeInput::SetProbers(prober_names(&members)));
             // This input cannot fail.
             let _ = self.feed(protocol, Input::Swim(input));
         }
         self.shared.metrics.set_members(&members);
+        // Store the list before notifying, so that a woken watcher sees the new one.
         self.shared.members.store(Arc::new(members));
         self.shared.changed.send_modify(|count| *count += 1);
     }
@@ -459,6 +473,7 @@ fn spawn_snapshot_writer(
     store: SnapshotFile,
 ) -> Arc<Snapshot> {
     let write = snapshot.clone().run_writer(store, shared.closing.clone());
+    // Shutdown waits for a draining task, so the last records reach the disk.
     shared.tasks.spawn_draining(write);
     snapshot
 }

@@ -25,6 +25,8 @@ impl Driver {
                 operation,
             } => {
                 log_key_operation(pool, &sender, &operation);
+                // The driver must not wait for the keyring worker, so a full queue fails the
+                // request.
                 if self.keys.try_send((query, operation)).is_err() {
                     let response = keys::failure_response(keys::BUSY);
                     let input = Input::RespondToKeyQuery { query, response };
@@ -65,6 +67,7 @@ impl Driver {
     }
 
     fn on_query_response(&mut self, query: QueryId, from: Name, payload: Option<Vec<u8>>) {
+        // The query has already finished, or its caller has given up.
         let Some(open) = self.queries.get_mut(&query) else {
             return;
         };

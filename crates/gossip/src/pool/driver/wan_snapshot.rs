@@ -53,6 +53,7 @@ impl Driver {
         let Some(snapshot) = self.snapshot.as_ref().filter(|_| should_save) else {
             return;
         };
+        // Members that left or were reaped must not be restored.
         let saved =
             (!matches!(change, MemberChange::Left | MemberChange::Reaped)).then(|| SavedMember {
                 address: SocketAddr::new(member.address, member.port),

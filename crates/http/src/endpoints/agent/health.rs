@@ -76,6 +76,7 @@ async fn by_id(
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
     let Some(service) = service else {
+        // The 404 has the same JSON shape as any other response, so clients can always decode it.
         let unknown = ServiceHealth {
             aggregated_status: Health::Critical.as_str(),
             service: None,
@@ -121,6 +122,7 @@ async fn by_name(
         .services()
         .filter(|service| service.name.as_str().eq_ignore_ascii_case(&name))
         .collect();
+    // `Health` is ordered from best to worst.
     let worst = instances
         .iter()
         .map(|service| state.health(&service.id))
@@ -139,7 +141,7 @@ async fn by_name(
     Ok(health_response(status, reason, text, view))
 }
 
-/// Builds the response: `reason` as plain text if `text` is set, otherwise `view` as JSON. The
+/// Builds the response: `reason` as plain text if `as_text` is set, otherwise `view` as JSON. The
 /// reason is also sent as a header.
 fn health_response(
     status: StatusCode,
@@ -163,6 +165,7 @@ fn health_response(
 fn status_code(health: Health) -> StatusCode {
     match health {
         Health::Passing => StatusCode::OK,
+        // Consul's mapping, which lets a load balancer use this endpoint as a health check.
         Health::Warning => StatusCode::TOO_MANY_REQUESTS,
         Health::Critical | Health::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
     }

@@ -93,11 +93,14 @@ async fn drain(
     PathTail(id): PathTail,
 ) -> Result<Json<DrainReport>, ApiError> {
     require_id(&id)?;
+    // A drain changes this agent's own service, so it cannot be forwarded.
     app.api.require_local(&context)?;
+    // Validate both parameters before anything changes.
     let (enable, deadline) = (is_enabled(&query)?, clock::now() + drain_wait(&context)?);
     let reason = enable.then_some(DRAIN_REASON);
     let check = set_maintenance(&app, &id, ServiceMaintenance::Drain, reason).await?;
     let node = app.local.node_name();
+    // Wait until each live server has the change, since any of them may answer DNS queries.
     let (confirmed, unconfirmed) = app
         .api
         .confirm_check(&context, node, &check, enable, deadline)

@@ -54,6 +54,7 @@ async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response,
             .iter()
             .filter(|it| filter.is_none_or(|filter| filter.matches(&MemberRow(it))));
         let view: Vec<_> = matching.map(AgentMember::new).collect();
+        // A pool always contains this agent, so an empty list means it is not in that pool: `null`.
         Json((!members.is_empty()).then_some(view)).into_response()
     })
     .await
@@ -81,6 +82,7 @@ async fn join(
     // Ignore events that were broadcast before this agent joined.
     match pool.join(&[address], true).await {
         JoinOutcome { reached: 0, failed } => Err(join_error(&failed)),
+        // A name may resolve to several addresses. Reaching one of them is enough.
         JoinOutcome { .. } => Ok(StatusCode::OK),
     }
 }
@@ -134,6 +136,7 @@ async fn force_leave(
     }
     force_leave_pool(&membership.lan, &node, prune).await?;
     if let Some(wan) = &membership.wan {
+        // Members of the WAN pool are named `node.datacenter`.
         let name = format!("{node}.{}", app.control.description().datacenter);
         match wan.force_leave(&name, prune).await {
             // Only servers are in the WAN pool, so an unknown name is expected.

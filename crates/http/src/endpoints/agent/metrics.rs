@@ -48,6 +48,7 @@ async fn metrics(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let open_metrics = accepts_open_metrics(&headers);
+    // Without `?format`, the `Accept` header of a Prometheus scrape selects the text format.
     let text = match query.get_non_empty("format") {
         None => open_metrics,
         Some("prometheus") => true,
@@ -164,6 +165,7 @@ impl Summary {
                 Kind::Histogram => summary
                     .samples
                     .extend(SampleSum::from_histogram(family, seconds)),
+                // Consul's JSON has no other kinds, so the rest are reported as gauges.
                 Kind::Gauge | Kind::Info | Kind::Unknown => {
                     summary
                         .gauges
@@ -184,6 +186,7 @@ impl SampleSum {
     /// number of events is unknown.
     fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
+        // Every event has the value 1, so that is the minimum, maximum and mean once there is one.
         let one = f64::from(counts_events && sample.value > 0.0);
         Self {
             name: family.name.clone(),
@@ -239,6 +242,7 @@ fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
 /// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets
 /// are cumulative.
 fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> (f64, f64) {
+    // With at most one value, the sum is exact.
     if count <= 1.0 {
         return (sum, sum);
     }
@@ -248,9 +252,11 @@ fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: 
         let Some(bound) = bound.and_then(|(_, bound)| bound.parse::<f64>().ok()) else {
             continue;
         };
+        // No value is at or below this bound.
         if bucket.value <= 0.0 {
             min = bound;
         }
+        // The first bucket that holds every value. No single value can exceed the sum either.
         if bucket.value >= count {
             max = bound.min(sum);
             break;

@@ -104,6 +104,7 @@ async fn agent_self(State(app): State<SharedApp>) -> Response {
     let pools = app.membership.as_ref();
     let coordinate = pools.map_or(Coordinate::ORIGIN, |pools| pools.lan.coordinate());
     let mut stats = app.control.statistics();
+    // `Control` does not know the local services and checks, so their counts are added here.
     let own_stats = stats.entry("agent".to_owned()).or_default();
     for (name, count) in local_stats(&app) {
         own_stats.insert(name.to_owned(), count.to_string());
@@ -134,6 +135,7 @@ fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
         .count();
     let checks = state.checks().count();
     [
+        // Consul's names: a monitor is any check that the agent runs itself.
         ("check_monitors", checks - ttls),
         ("check_ttls", ttls),
         ("checks", checks),
@@ -146,6 +148,7 @@ fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
 /// Answer: map of `AgentService`.
 async fn services(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
     let filter = parse_filter(&query, RowKind::Service)?;
+    // An immutable snapshot, which can move to another thread if the filter is expensive.
     let state = app.local.state();
     respond_filtered(&app, filter, move |filter| {
         let matching = state
@@ -201,6 +204,7 @@ async fn service(
     PathTail(id): PathTail,
 ) -> Result<Response, ApiError> {
     let known_hash = query.get_non_empty("hash");
+    // Computed once, so that changes to other services do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(&context);
     let _blocked = known_hash.map(|_| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut changed = app.local.services_changed();
@@ -208,11 +212,13 @@ async fn service(
         // Mark as seen before reading the state, or a change between the two would be missed.
         changed.mark_unchanged();
         let state = app.local.state();
+        // An invalid ID cannot be registered, so it is reported as unknown.
         let found = id.parse().ok().and_then(|id| state.service(&id).cloned());
         let Some(service) = found else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
         let mut view = AgentService::new(&service);
+        // Local services have no Raft index, so blocking queries compare a hash of the content.
         let hash = content_hash(&view)?;
         if known_hash == Some(&hash) {
             let stopped = app.stopping.cancelled();
@@ -292,6 +298,7 @@ async fn deregister_service(
     if id.is_empty() {
         return Err(ApiError::bad_request("ServiceID missing"));
     }
+    // An invalid ID cannot be registered, so it is reported as unknown.
     let parsed = id.parse().map_err(|_| UnknownService { id })?;
     app.local.deregister_service(&parsed).await?;
     Ok(StatusCode::OK)
@@ -368,6 +375,7 @@ impl From<PersistError> for ApiError {
         let text = error.to_string();
         match error {
             PersistError::Disk { .. } | PersistError::Stopping => Self::internal(text),
+            // The journal's queue is full, which is temporary.
             PersistError::Busy { .. } | PersistError::Backlog { .. } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
             }

@@ -55,12 +55,14 @@ async fn monitor(
         Format::Plain
     };
     let reject = |text| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after();
+    // Limit each address first, so that one client cannot take all subscriber slots.
     let permit = app.log_subscribers.try_acquire(client.ip()).map_err(|_| {
         reject(format!(
             "too many log streams from this address, at most {MAX_SUBSCRIBERS_PER_ADDRESS} may"
         ))
     })?;
     let listener = app.control.monitor().listen(level, format);
+    // The body owns the permit, so the slot is freed when the client disconnects.
     let lines = LogStream {
         listener: listener.map_err(|error| reject(error.to_string()))?,
         _permit: permit,

@@ -95,6 +95,7 @@ impl RejectionLog {
     {
         let RawBody(bytes) = match body {
             Ok(body) => body,
+            // The body could not be read, so there is no ID to log.
             Err(error) => return self.log_if_rejected(what, "", caller, Err(error)),
         };
         let (result, unknown) = match decode_body_with_unknown(&bytes) {

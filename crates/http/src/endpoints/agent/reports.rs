@@ -117,6 +117,7 @@ async fn report(
             .update_ttl(&parsed, report)
             .await
             .map_err(Into::into),
+        // An invalid ID cannot be registered, so it is reported as unknown.
         Err(_) => Err(UnknownCheck { id: id.clone() }.into()),
     };
     let result = result.map(|()| StatusCode::OK);

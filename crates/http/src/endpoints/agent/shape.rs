@@ -83,6 +83,7 @@ impl<'a> AgentCheck<'a> {
             service_tags: Some(&local.service_tags),
             check_type: check.check_type.as_str(),
             definition: Definition::None {},
+            // Local checks have no Raft indexes.
             create_index: 0,
             modify_index: 0,
         }

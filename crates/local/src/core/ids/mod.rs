@@ -47,9 +47,11 @@ impl Core {
         for (id, check) in checks {
             let (present, service) = (self.state.check(id), check.service_id.as_ref());
             let owner = present.and_then(|present| present.check.service_id.as_ref());
+            // The same owner registers its check again, so nothing moves.
             if present.is_some() && owner == service {
                 continue;
             }
+            // Only service checks move aside; a node check is simply replaced.
             if let Some(owner) = owner {
                 let to = first_free_id(owner, |id| {
                     self.state.check(id).is_some() || checks.contains_key(id) || new.contains(id)
@@ -65,6 +67,7 @@ impl Core {
                 returning.push(CheckMove { from, to });
             }
         }
+        // Last, because the IDs that they return to must be vacated first.
         moves.extend(returning);
         Ok(moves)
     }
@@ -108,6 +111,8 @@ impl Core {
     ) -> impl Iterator<Item = Record> + 'a {
         moves.iter().filter_map(|CheckMove { from, to }| {
             let local = self.state.check(from)?;
+            // A returning check is written by the new registration, so only its temporary ID is
+            // removed.
             if local.definition.id.as_ref() == Some(to) {
                 return Some(Record::RemoveCheck(from.clone()));
             }
@@ -122,12 +127,14 @@ impl Core {
         let Some(before) = self.state.check(from).cloned() else {
             return;
         };
+        // Take the state machine first, or `remove_check` would drop it with its TTL and counters.
         let machine = self.machines.remove(from);
         self.remove_check(from);
         self.mark_check_dirty(from.clone());
         self.remove_check(to);
         self.files.move_check(from, to);
         let definition = Arc::new(moved_definition(&before, from, to));
+        // No requested ID means that the check is getting its own ID back, which needs no warning.
         if definition.id.is_some() {
             let service = before.check.service_id.as_ref().map(ToString::to_string);
             tracing::warn!(
@@ -191,6 +198,8 @@ impl CheckIdAllocator {
         if self.is_taken(core, &requested, service) {
             let key = (requested.clone(), Some(service.clone()));
             let assigned = self.requested.get(&key).cloned().flatten();
+            // Reuse the replacement from an earlier load, so that a reload does not rename the
+            // check again.
             let before = || {
                 let before = core.moved_check(service, &requested);
                 before.filter(|before| !self.is_wanted(before))
@@ -225,6 +234,7 @@ impl CheckIdAllocator {
             return owner.as_ref() != Some(service);
         }
         let Some(present) = core.state.check(id) else {
+            // After a restart, the ID may belong to a saved check that is waiting for its service.
             return core.unsaved.is_waiting_for_other(id, service);
         };
         let owner = &present.check.service_id;

@@ -93,6 +93,7 @@ impl Core {
             .states
             .into_iter()
             .map(|(id, SavedHealth { report, until })| {
+                // An `Instant` does not survive a restart, so expiry is stored as wall-clock time.
                 let until = until.and_then(|until| until.checked_sub(wall_time));
                 let until = until.and_then(|remaining| now.checked_add(remaining));
                 (id, SavedReport { report, until })
@@ -106,6 +107,7 @@ impl Core {
             self.state.services.insert(id.clone(), service);
             self.mark_service_dirty(id);
         }
+        // Services first, so that their checks find them.
         for (id, check) in content.checks {
             self.restore_check(now, id, check);
         }
@@ -122,6 +124,7 @@ impl Core {
                 self.restore_check(now, id, check);
             }
         }
+        // `restore_check` has put back the checks whose service is still missing.
         for (id, check) in std::mem::take(&mut self.unsaved.waiting) {
             tracing::warn!(check = %id, "dropping a persisted check whose service no longer exists: {:?}", check.service_id);
             self.unsaved.mark_check(&id);
@@ -132,11 +135,13 @@ impl Core {
     fn restore_check(&mut self, now: Instant, id: CheckId, check: Arc<CheckDefinition>) {
         let service = check.service_id.as_ref();
         let service = service.map(|service| self.state.service(service).cloned());
+        // The service may come from the files, which are loaded later.
         if let Some(None) = service {
             self.unsaved.waiting.insert(id, check);
             return;
         }
         let mut definition = CheckDefinition::clone(&check);
+        // Maintenance checks have reserved IDs, which `admit_checks` would reject.
         if definition.mechanism != CheckKind::Maintenance {
             let checks = BTreeMap::from([(id.clone(), definition.clone())]);
             if let Err(reason) = self.admit_checks(&checks) {
@@ -147,6 +152,7 @@ impl Core {
         // Restart the hold time, because registrars resync after an agent restart.
         self.restart_drain_hold(now, &id);
         if definition.mechanism == CheckKind::Maintenance && *definition.name == *EXPIRING_DRAIN {
+            // The hold time is now zero, so the drain ends here and leaves the journal.
             if !self.is_drain_held(&id) {
                 self.unsaved.mark_check(&id);
                 return;
@@ -252,6 +258,7 @@ impl Core {
             Some(service) if !self.files.defines_service(id) => {
                 Record::Service(Arc::clone(service))
             }
+            // Entries from files are not journaled; this also clears an earlier HTTP registration.
             _ => Record::RemoveService(id.clone()),
         }
     }
@@ -288,6 +295,7 @@ impl Core {
         let remaining = machine
             .expires()
             .map(|at| at.saturating_duration_since(now));
+        // Store wall-clock time, which is still meaningful after a restart.
         let until = remaining.and_then(|remaining| wall_time.checked_add(remaining));
         Record::State(local.check.id.clone(), SavedHealth { report, until })
     }
@@ -316,6 +324,7 @@ impl Core {
                 Record::RemoveCheck(id)
             }
         };
+        // Removals and moves come first, so that on replay the new checks overwrite them.
         let mut records: Vec<_> = replaced.map(record).collect();
         records.extend(self.move_records(&self.plan_moves(&checks)?));
         records.push(Record::Service(Arc::new(service)));

@@ -176,6 +176,7 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
         _ => None,
     };
     if let Some(last) = finished.iter().filter_map(index).max() {
+        // Best effort: the write is committed, so a lagging follower only loses read-your-writes.
         drop(timeout(LOCAL_APPLY_TIMEOUT, core.wait_applied(last)).await);
     }
     for (caller, result) in finished {
@@ -186,12 +187,14 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
 /// Sends a batch to the leader, and returns the outcomes of forwarded commands to their followers.
 async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
     let destination = core.destination();
+    // Commands from a leader's duties are valid only while it leads, so they are never forwarded.
     let must_be_local = |it: &mut QueuedCommand| {
         it.caller.leader_only && !matches!(destination, Destination::Local)
     };
     for queued in batch.own.extract_if(.., must_be_local) {
         queued.caller.respond(Err(SubmitError::NotLeader));
     }
+    // Recorded before sending, so that a dropped batch reports an unknown outcome.
     let sent = !matches!(destination, Destination::NoLeader);
     let mut reservations = Vec::with_capacity(batch.own.len() + batch.forwarded.len());
     let split = |queued: QueuedCommand| {
@@ -218,6 +221,7 @@ async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
     // Any command without a result has an unknown outcome.
     results.resize(count, Err(SubmitError::Unknown));
     let mut results = results.into_iter();
+    // Results are in command order: local commands first, then each forwarded batch.
     let own = callers.into_iter().zip(results.by_ref()).collect();
     for (count, responder) in waiting {
         // The follower may have timed out.
@@ -239,7 +243,9 @@ async fn submit_to(
             let request = core.peer_client.propose(leader, address, commands);
             match timeout(core.write_timeout, request).await {
                 Ok(Ok(results)) => results.into_iter().map(from_remote_result).collect(),
+                // Nothing was sent, so the commands are safe to retry.
                 Ok(Err(PeerError::NotSent(_))) => vec![Err(SubmitError::NotLeader); count],
+                // The caller pads missing results as unknown.
                 Ok(Err(PeerError::Unknown(_))) | Err(_) => Vec::new(),
             }
         }

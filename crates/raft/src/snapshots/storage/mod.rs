@@ -89,6 +89,7 @@ impl SnapshotStore {
         let mut newest = None;
         for path in found {
             let image = SnapshotImage::Disk(Arc::new(path.clone()));
+            // Newest first, so any beyond the retained number are left over from a crash.
             if files.images.len() == RETAINED_SNAPSHOTS {
                 remove(&path);
                 continue;
@@ -159,10 +160,12 @@ impl SnapshotStore {
     /// The file cannot be created, or another snapshot is being received.
     pub(crate) fn begin_receive(&self, from_leader: bool) -> io::Result<PartialSnapshot> {
         let mut receiving = lock(&self.0.receiving);
+        // The slot is weak, so a dropped transfer frees it without any cleanup.
         if let Some(other) = receiving.upgrade() {
             if !from_leader {
                 return Err(io::Error::other("a snapshot is being received already"));
             }
+            // A deposed leader's stalled transfer must not block the current leader's.
             other.preempted.store(true, Ordering::Relaxed);
         }
         let slot = Arc::<ReceiveSlot>::default();
@@ -184,6 +187,7 @@ impl SnapshotStore {
             None => Sink::Memory(Vec::new()),
             Some(directory) => {
                 fs::create_dir_all(directory)?;
+                // Unique names, since a local snapshot may be written while another is received.
                 let number = self.0.next_temp_number.fetch_add(1, Ordering::Relaxed);
                 let path = directory.join(format!("{number}.{PARTIAL_EXTENSION}"));
                 Sink::Disk(TempFile::create(path)?)
@@ -209,6 +213,7 @@ impl SnapshotStore {
     ) -> Result<(), SnapshotError> {
         let (found, state) = image.read()?;
         let last = meta.last_log_id.map_or(0, |last| last.index);
+        // The metadata came in a separate message, so it must agree with the file.
         if found != *meta || state.applied().0 > last {
             return Err(SnapshotError::Mismatch);
         }
@@ -246,6 +251,7 @@ impl SnapshotStore {
                         if error.kind() == io::ErrorKind::NotFound && final_path.exists() => {}
                     renamed => renamed?,
                 }
+                // The rename must be durable before the log is purged up to this snapshot.
                 File::open(directory)?.sync_all()?;
                 SnapshotImage::Disk(Arc::new(final_path))
             }
@@ -258,6 +264,7 @@ impl SnapshotStore {
     /// Removes a snapshot that was not persisted.
     pub(crate) fn discard(image: &SnapshotImage) {
         if let SnapshotImage::Disk(path) = image
+            // Never a final name: that file has been persisted and is still needed.
             && path.extension().is_some_and(|end| end == PARTIAL_EXTENSION)
             && path.exists()
         {
@@ -315,6 +322,7 @@ fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
         match parse_file_name(&path) {
             Some(position) => found.push((position, path)),
             None if path.extension().is_some_and(|end| end == PARTIAL_EXTENSION) => remove(&path),
+            // Files that herald did not create are left alone.
             None => {}
         }
     }

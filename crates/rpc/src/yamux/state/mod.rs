@@ -126,6 +126,7 @@ impl MuxState {
         for entry in self.streams.values_mut() {
             entry.on_mux_closed(&mut self.wakes);
         }
+        // Streams with a handle stay, so that their buffered data can still be read.
         self.streams.retain(|_, entry| entry.has_handle);
         self.ready = VecDeque::new();
         self.control = VecDeque::new();
@@ -155,6 +156,7 @@ impl MuxState {
         self.streams.remove(&stream);
         let sparse = self.streams.len() < self.streams.capacity() / 8;
         if sparse && self.streams.capacity() > MIN_SHRINK_CAPACITY {
+            // Release the memory of a past burst, but leave capacity to grow.
             self.streams.shrink_to(2 * self.streams.len());
         }
     }
@@ -182,10 +184,12 @@ impl MuxState {
                 self.control.push_back(Control::Pong(header.length));
             }
             Kind::Ping => {
+                // A pong with another token does not answer the outstanding ping.
                 if header.flags.has(Flags::ACK) && self.pending_ping == Some(header.length) {
                     self.pending_ping = None;
                 }
             }
+            // Go-away only forbids new streams; open ones continue.
             Kind::GoAway => self.next_id = None,
             Kind::Data | Kind::WindowUpdate => return self.handle_stream(header, opened),
         }
@@ -197,6 +201,7 @@ impl MuxState {
         header: Header,
         opened: &mut Vec<u32>,
     ) -> Result<Option<Body>, Violation> {
+        // One frame may open a stream, carry data and close it, in that order.
         if header.flags.has(Flags::SYN) {
             self.accept_stream(header, opened)?;
         }
@@ -204,6 +209,7 @@ impl MuxState {
             Kind::Data => self.handle_data(header)?,
             _ => self.handle_update(header),
         };
+        // With a payload, the parser applies FIN after its last byte.
         if header.flags.has(Flags::RST) {
             self.handle_reset(header.stream);
         } else if header.flags.has(Flags::FIN) && body.is_none() {
@@ -214,12 +220,14 @@ impl MuxState {
 
     fn accept_stream(&mut self, header: Header, opened: &mut Vec<u32>) -> Result<(), Violation> {
         let stream = header.stream;
+        // ID 0 denotes the mux itself.
         if stream == 0 {
             return Err(Violation("stream 0 opened"));
         }
         if self.streams.contains_key(&stream) {
             return Err(Violation("a stream opened twice"));
         }
+        // Opened and reset in one frame: there is nothing to accept.
         if header.flags.has(Flags::RST) {
             return Ok(());
         }
@@ -245,6 +253,7 @@ impl MuxState {
     fn handle_data(&mut self, header: Header) -> Result<Option<Body>, Violation> {
         let is_reset = header.flags.has(Flags::RST);
         let (mut accept, mut stopped_lingering) = (false, false);
+        // Data for an unknown stream is discarded: it may have been in flight when we reset it.
         if let Some(entry) = self.streams.get_mut(&header.stream)
             && !is_reset
         {
@@ -255,6 +264,7 @@ impl MuxState {
         if stopped_lingering {
             self.forget_lingering(header.stream);
         }
+        // The header may have reset the stream, which leaves an RST to send.
         self.enqueue(header.stream);
         if header.length == 0 {
             return Ok(None);
@@ -284,6 +294,7 @@ impl MuxState {
             let fits = entry.deliver(bytes, self.max_unread, &mut self.wakes);
             if !fits {
                 self.overflows.inc();
+                // The stream was reset, so it has an RST to send.
                 self.enqueue(stream);
             }
         }
@@ -327,6 +338,7 @@ impl MuxState {
                 "session shutdown",
             ));
         };
+        // The opening side uses odd IDs. They are never reused, so an overflow ends opening.
         self.next_id = stream.checked_add(2);
         self.streams.insert(
             stream,
@@ -347,7 +359,7 @@ impl MuxState {
         self.wakes.wake(&mut self.driver);
     }
 
-    /// Runs `act` on a stream's state, then queues the stream if it has output.
+    /// Runs `operation` on a stream's state, then queues the stream if it has output.
     pub(super) fn with_stream<T>(
         &mut self,
         stream: u32,
@@ -388,6 +400,7 @@ impl MuxState {
 
     fn linger(&mut self, stream: u32) {
         self.lingering.push_back(stream);
+        // A peer that never sends FIN must not grow the table without bound.
         if self.lingering.len() > MAX_LINGERING_STREAMS
             && let Some(oldest) = self.lingering.pop_front()
             && let Some(entry) = self.streams.get_mut(&oldest)

@@ -37,6 +37,7 @@ impl MuxState {
     /// `driver` to be woken when there are.
     pub(in crate::yamux) fn write_frames(&mut self, out: &mut Vec<u8>, driver: &Waker) -> Output {
         self.driver = None;
+        // Control frames go first, so that bulk data cannot delay a pong.
         for control in self.control.drain(..) {
             control.write(out);
         }
@@ -45,6 +46,7 @@ impl MuxState {
         {
             self.write_stream_frames(stream, out);
         }
+        // Release the memory of a past burst.
         if self.ready.is_empty() && self.ready.capacity() > MIN_SHRINK_CAPACITY {
             self.ready = VecDeque::new();
         }
@@ -62,6 +64,7 @@ impl MuxState {
     }
 
     fn write_stream_frames(&mut self, stream: u32, out: &mut Vec<u8>) {
+        // The queue may still name a stream that has been removed.
         let Some(entry) = self.streams.get_mut(&stream) else {
             return;
         };
@@ -69,6 +72,7 @@ impl MuxState {
         if entry.write_frames(stream, out, &mut self.wakes) {
             self.remove(stream);
         } else if entry.has_output() {
+            // To the back of the queue, so that streams are served round-robin.
             entry.queued = true;
             self.ready.push_back(stream);
         }

@@ -51,7 +51,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Applies one action to the mux, on one of the streams in `held`.
+/// Applies one action to the mux, on one of the streams in `handles`.
 fn step(state: &mut MuxState, held: &mut Vec<u32>, act: Action, choice: usize) {
     let waker = std::task::Waker::noop();
     let cx = std::task::Context::from_waker(waker);

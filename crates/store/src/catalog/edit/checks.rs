@@ -33,6 +33,8 @@ impl Editor<'_> {
         let old = entry.check(&check.id).cloned();
         if let Some(old) = &old {
             check.id = old.check.id.clone();
+            // Agents resend unchanged checks during anti-entropy; that must not wake blocking
+            // queries.
             if is_same_check(&old.check, &check) {
                 return Ok(());
             }
@@ -41,6 +43,7 @@ impl Editor<'_> {
         let sibling = old.as_ref().or_else(|| entry.checks().next());
         let known = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, known);
+        // `since` tracks the status, so a new output alone does not reset it.
         let unchanged = old.as_ref().filter(|old| old.check.status == check.status);
         let new = Arc::new(CheckEntry {
             since: unchanged.map_or(self.changes.time, |old| old.since),
@@ -83,6 +86,7 @@ impl Editor<'_> {
         {
             self.emit_check_lost(node, &old.check.id);
         }
+        // The history records status changes only, not new output.
         if old.map(|it| it.check.status) != new.map(|it| it.check.status) {
             let (entry, versions) = (self.node(node)?, Versions::new(old, new));
             let owner = versions.latest().and_then(|check| entry.owner_of(check));
@@ -97,6 +101,7 @@ impl Editor<'_> {
         replace_in(&mut entry.own_checks, own_old, own_new);
         let instances = entry.replace_in_instances(old, new)?;
         self.touch_check_keys(node);
+        // The service entries share these instances and must point to the new copies.
         for (old, new) in instances {
             self.replace_in_service(Some(&old), Some(&new), Affects::CHECKS)?;
         }
@@ -117,6 +122,8 @@ impl Editor<'_> {
         let mut yielder = Yielder::default();
         for instance in node_instances {
             yielder.step();
+            // Health reads include the node's checks in full, so they see every change. DNS only
+            // sees the summary.
             self.touch_service(&instance.service.name, Affects::HEALTH)?;
             if seen_by_dns {
                 self.mark_dirty(&instance);
@@ -136,6 +143,7 @@ impl NodeEntry {
     ) -> Result<Vec<InstanceChange>, InvariantViolation> {
         let service = |check: &Arc<CheckEntry>| check.check.service_id.clone();
         let (old_service, new_service) = (old.and_then(service), new.and_then(service));
+        // A check can move to another instance. If it stays, one replacement is enough.
         let old_service =
             old_service.filter(|old_service| new_service.as_ref() != Some(old_service));
         let lost = old_service.map(|id| (id, None));

@@ -26,6 +26,7 @@ impl Editor<'_> {
         {
             return Ok(());
         }
+        // Use the stored spelling of the node's name, not the caller's.
         let name = entry.node.name.clone();
         if let Some(entry) = self.state.services.get(&service.name) {
             entry.intern(&mut service);
@@ -83,6 +84,7 @@ impl Editor<'_> {
                 })
             })
             .collect();
+        // `Instance::checks` is sorted by ID.
         checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
         self.state.totals.count_instance(&service, true);
         for check in &checks {
@@ -133,6 +135,7 @@ impl Editor<'_> {
         self.state.totals.count_instance(&old.service, false);
         for check in &old.checks {
             self.state.totals.count_check(check, false);
+            // Sessions that depend on these checks must be invalidated.
             self.emit_check_lost(node, &check.check.id);
         }
         self.replace_in_service(Some(&old), None, affects)
@@ -178,8 +181,11 @@ impl Editor<'_> {
         let entry = Arc::make_mut(entry);
         entry.instances.insert(ByNodeAndId(Arc::clone(new)));
         entry.touch(index, affects);
+        // A change of checks alone leaves tags and addresses as they are. `remove_from_service`
+        // skips them likewise.
         if affects.instances {
             for tag in distinct_tags(&new.service.tags) {
+                // The catalog counts a tag once per service, so only its first use here is added.
                 if entry.tags.add(Arc::clone(tag)) {
                     self.state.tags.add(tag.to_ascii_lowercase().into());
                     self.state.totals.count_tag(tag, true);
@@ -231,7 +237,9 @@ impl Editor<'_> {
         if entry.is_empty() {
             self.state.totals.count_service(name, false);
             self.state.services.remove(name);
+            // Reads of a missing service return this index, so it does not go backwards.
             self.state.indexes.service_extinction = self.index;
+            // All reads of the service now fall back to that index, including those of its checks.
             self.add_watch_keys(name, Affects::instances(true));
         }
         self.add_watch_keys(name, affects);

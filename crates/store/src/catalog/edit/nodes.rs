@@ -18,6 +18,7 @@ impl Editor<'_> {
     pub(in crate::catalog) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
         self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
+        // The index of the node's checks moves too: it was that of a missing node.
         self.changes.watch_keys.push(WatchKey::NodeChecks(name));
     }
 
@@ -28,6 +29,7 @@ impl Editor<'_> {
     ) -> Result<(), InvariantViolation> {
         let name = node.name.clone();
         let entry = self.node(&name)?;
+        // Every registration repeats its node, which must not wake blocking queries.
         if *entry.node == node {
             return Ok(());
         }
@@ -36,6 +38,7 @@ impl Editor<'_> {
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         self.insert_node(Some(&before), entry);
+        // Service reads include the node's fields, and DNS views point to its view.
         for instance in node_instances {
             self.touch_service(&instance.service.name, Affects::instances(false))?;
             self.mark_dirty(&instance);
@@ -55,10 +58,12 @@ impl Editor<'_> {
         let (name, name_changed) = (node.name.clone(), node.name != *old);
         self.state.nodes.remove(old);
         self.unindex_node(&entry.node);
+        // A change of case alone keeps the slot, because slots are keyed by the lowercase name.
         if name_changed {
             self.retire_name(old);
             entry.slot = self.slot_of(&name);
         }
+        // Check rows include the node's name.
         if name_changed || has_checks {
             entry.checks_index = self.index;
             let checks = WatchKey::NodeChecks(name.clone());
@@ -73,6 +78,7 @@ impl Editor<'_> {
         });
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
+        // Instances store their node's name, which is also part of their key in the service.
         let moved: Vec<_> = node_instances
             .iter()
             .map(|old| with_node_name(old, &name))
@@ -91,6 +97,7 @@ impl Editor<'_> {
         &mut self,
         name: &NodeName,
     ) -> Result<(), InvariantViolation> {
+        // Hold on to the old entry, because the removals below modify the stored one.
         let entry = Arc::clone(self.node(name)?);
         for instance in entry.instances() {
             self.remove_instance(&entry.node.name, &instance.service.id)?;

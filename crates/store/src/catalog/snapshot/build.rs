@@ -56,6 +56,8 @@ impl NodeBuilder {
     /// Adds an instance.
     pub(super) fn add_instance(&mut self, row: InstanceRow) -> Result<(), InvariantViolation> {
         let last = self.instances.last();
+        // Strict order rules out duplicates, and `attach_checks` relies on it for its binary
+        // search.
         if last.is_some_and(|last| last.service.id >= row.service.id) {
             return Err(InvariantViolation("instances are not in order"));
         }
@@ -76,6 +78,7 @@ impl NodeBuilder {
     /// Completes the node by attaching the checks to their instances.
     pub(super) fn finish(self) -> Result<DecodedNode, InvariantViolation> {
         let (checks, per_instance) = attach_checks(self.checks, &self.instances)?;
+        // Count here, where nothing is shared, so that adding the node to the catalog is one sum.
         let mut totals = Totals::default();
         for check in &checks {
             totals.count_check(check, true);
@@ -114,6 +117,7 @@ pub(super) struct CatalogBuilder {
 impl CatalogBuilder {
     /// Adds a service whose instances are still to come.
     pub(super) fn add_service(&mut self, entry: ServiceEntry) -> Result<(), InvariantViolation> {
+        // A node has already been added, so the services section is over.
         if !self.state.nodes.is_empty() {
             return Err(InvariantViolation("services are not in order"));
         }
@@ -125,6 +129,7 @@ impl CatalogBuilder {
         self.yielder.step();
         let mut entry = decoded.entry;
         let node = Arc::clone(&entry.node);
+        // Strict order also rules out two nodes with the same name.
         let last = self.state.nodes.get_max();
         if last.is_some_and(|(name, _)| *name >= node.name) {
             return Err(InvariantViolation("nodes are not in order"));
@@ -181,6 +186,7 @@ fn attach_checks(
             }
             own = per_instance.get_mut(position);
         }
+        // The checks of one agent tend to have the same passthrough fields, so share them.
         let previous = all.last();
         let known = previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, known);

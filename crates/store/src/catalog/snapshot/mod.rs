@@ -51,6 +51,8 @@ pub(crate) fn write(
         header.encode(state.node_extension(), fields);
     })?;
     for service in state.catalog.services() {
+        // Services come before nodes, so that each instance finds its service when the snapshot is
+        // read.
         counts.services += 1;
         chunks.write_entry(SERVICES, |fields| rows::encode_service(service, fields))?;
     }
@@ -63,6 +65,7 @@ pub(crate) fn write(
             counts.instances += 1;
             chunks.write_entry(NODES, |fields| rows::encode_instance(instance, fields))?;
         }
+        // Checks follow the instances that they refer to.
         for check in node.checks() {
             counts.checks += 1;
             chunks.write_entry(NODES, |fields| rows::encode_check(check, fields))?;
@@ -97,6 +100,7 @@ impl EntryDecoder {
         from: &mut Decoder<'_>,
         extension: &mut impl NodeExtension,
     ) -> Result<(), EntryError> {
+        // A node has no end marker: it ends at the next node or the next section.
         if section != NODES {
             self.finish_node()?;
         }
@@ -176,6 +180,7 @@ impl StateBuilder {
 
     /// Adds the catalog to `state`, which already holds the generic tables.
     pub(crate) fn finish(self, mut state: State) -> Result<State, SnapshotError> {
+        // This also catches a truncated snapshot, which declares no counts.
         if self.declared != Some(self.actual) {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }

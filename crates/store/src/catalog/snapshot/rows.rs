@@ -1,5 +1,5 @@
 //! The encoding of the catalog's snapshot entries: the model plus its indexes. Like the model's
-//! encoding, it must never change: see the invariants of `store::stored`.
+//! encoding, it must never change: see the invariants of `stored`.
 
 use std::sync::Arc;
 
@@ -39,6 +39,7 @@ impl SnapshotHeader {
         fields.required(&tables.node_extinction);
         fields.required(&tables.service_extinction);
         extension.encode_header(fields);
+        // Added later, so it comes last and is optional.
         fields.field(&tables.instance_changes);
     }
 
@@ -169,6 +170,7 @@ fn decode_node(
     fields: &mut Decoder<'_>,
     extension: &mut impl NodeExtension,
 ) -> Result<NodeEntry, StoredError> {
+    // The second argument is an empty slot: nothing is linked until the state is published.
     let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
     entry.modify_index = fields.required()?;
     entry.services_index = fields.required()?;

@@ -81,6 +81,7 @@ impl ServiceBuilders {
     /// Puts all services into `state`.
     pub(super) fn finish(mut self, state: &mut Catalog) -> Result<(), InvariantViolation> {
         for builder in &mut self.all {
+            // The last run of instances has not been counted yet.
             builder.count_tags(&mut self.tags, &mut self.totals);
             if builder.instances.is_empty() {
                 return Err(InvariantViolation("a service without instances"));
@@ -88,6 +89,7 @@ impl ServiceBuilders {
         }
         state.tags = self.tags;
         state.totals.add(self.totals);
+        // The address index is one large sort, so build it alongside the per-service sets.
         let (addresses, sets) = thread::scope(|scope| {
             let counting = || Multiset::from_sorted(addresses(&self.all));
             let counting = thread::Builder::new().spawn_scoped(scope, counting);
@@ -128,7 +130,7 @@ fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
 
 impl ServiceBuilder {
     /// Counts the tags of the trailing instances. Tags that are new to the service are added to
-    /// `new`.
+    /// `catalog_tags`.
     fn count_tags(&mut self, new: &mut Multiset<Arc<str>>, totals: &mut Totals) {
         let times = std::mem::take(&mut self.uncounted);
         let Some(last) = self.instances.last().filter(|_| times > 0) else {

@@ -67,6 +67,7 @@ impl Spans {
             RecordKind::V6 => &[Family::Both, Family::V6],
             RecordKind::Any => &[Family::V4, Family::Both, Family::V6],
             RecordKind::Host => &[Family::Host],
+            // Without a filter every instance has an SRV record, so one range covers them all.
             RecordKind::Target if !only_passing => {
                 spans.add(0, 0..eligible.instances().len());
                 return spans;
@@ -74,6 +75,7 @@ impl Spans {
             RecordKind::Target => &[Family::V4, Family::Both, Family::V6, Family::Host],
         };
         for (slot, family) in families.iter().enumerate() {
+            // Within a family, passing instances directly precede those in warning state.
             let passing = eligible.range(*family, false);
             let end = if only_passing {
                 passing.end
@@ -210,6 +212,7 @@ impl<'v, 't> Selection<'v, 't> {
         };
         let may_repeat = total > 1 && eligible.duplicates() > 0;
         let draws = capacity.min(total);
+        // Choose the method that is cheapest for this many draws; all give the same distribution.
         let method = if may_repeat {
             if draws > MAX_FEW_DRAWS {
                 DrawMethod::Runs
@@ -297,7 +300,7 @@ impl<'v, 't> Selection<'v, 't> {
         match self.method {
             DrawMethod::Few => self.draw_few(),
             DrawMethod::Listed => {
-                // `undrawn` holds exactly `left` numbers.
+                // `undrawn` holds exactly `remaining` numbers.
                 let index = self.random.below(self.remaining);
                 self.remaining -= 1;
                 Some(self.scratch.undrawn.swap_remove(index))
@@ -320,6 +323,8 @@ impl<'v, 't> Selection<'v, 't> {
     fn draw_few(&mut self) -> Option<usize> {
         let mut number = self.random.below(self.remaining);
         let mut index = 0;
+        // Skip each drawn interval at or below the number, turning its rank among the undrawn into
+        // an index.
         for (start, length) in &self.scratch.drawn {
             if number < *start {
                 break;
@@ -333,6 +338,7 @@ impl<'v, 't> Selection<'v, 't> {
             number..number + 1
         };
         self.remaining -= run.len();
+        // After the last draw the list is never read again.
         if self.remaining > 0 {
             self.scratch.drawn.insert(index, (run.start, run.len()));
         }
@@ -343,6 +349,7 @@ impl<'v, 't> Selection<'v, 't> {
         let moved = &mut self.scratch.moved;
         let first = self.total - self.remaining;
         let chosen = first + self.random.below(self.remaining);
+        // This is the swap of a Fisher-Yates shuffle; an index without an entry still holds itself.
         let current = moved.remove(&first).unwrap_or(first);
         self.remaining -= 1;
         if chosen == first {
@@ -383,7 +390,7 @@ impl<'v, 't> Selection<'v, 't> {
     }
 
     /// Counts the neighbours of `number` that produce the same record, up to `limit`, by
-    /// exponential and then binary search. `at` maps a distance to an index.
+    /// exponential and then binary search. `index_at` maps a distance to an index.
     fn count_equal_neighbours(
         &self,
         number: usize,
@@ -397,6 +404,7 @@ impl<'v, 't> Selection<'v, 't> {
             let other = self.instance(at(step));
             other.is_some_and(|other| is_same_run(self.kind, instance, other))
         };
+        // Most runs are short, so doubling finds a bound sooner than bisecting the whole range.
         let (mut low, mut step) = (0, 1);
         while step <= limit && equal(step) {
             low = step;
@@ -420,6 +428,7 @@ impl<'v, 't> Selection<'v, 't> {
         let Some(key) = key(self.kind, instance) else {
             return true;
         };
+        // For few draws, a linear search is cheaper than hashing.
         if self.method != DrawMethod::Few {
             return self.scratch.seen_many.insert(key);
         }
@@ -449,6 +458,7 @@ impl<'v> Iterator for Selection<'v, '_> {
 /// Returns whether `other`, which is near `instance` in a subset's order, produces the same record,
 /// as does everything between them.
 fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) -> bool {
+    // A run ends where the family or health changes, because the instances are grouped by those.
     let alike = instance.family() == other.family()
         && instance.warning == other.warning
         && instance.v4 == other.v4;
