@@ -65,7 +65,7 @@ fn snapshot(state: &State, instances: usize) {
     snapshot::write(state, &mut bytes).expect("writing to memory cannot fail");
     let written = start.elapsed();
     let start = clock::monotonic();
-    let restored = snapshot::read(&mut &bytes[..]).expect("was just written");
+    let restored = snapshot::read(&mut &bytes[..]).expect("the snapshot was just written");
     let read = start.elapsed();
     let (mut writer, reader) = open_server();
     let start = clock::monotonic();

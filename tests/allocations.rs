@@ -225,7 +225,7 @@ fn udp_query_does_not_allocate() {
         assert_eq!(allocations, 0, "batched on {addresses:?}");
     }
     let allocations = count_allocations(&["127.0.0.1"], false, || Echo, &any, 0);
-    assert_eq!(allocations, 0, "one by one");
+    assert_eq!(allocations, 0, "without batching");
 
     let sources = sources();
     let real = move || Responder::new(sources.clone());
@@ -233,7 +233,7 @@ fn udp_query_does_not_allocate() {
         ("SRV", "web.service.consul", 33),
         ("A", "web.service.consul", 1),
         ("A of a tag", "v1.web.service.dc1.consul", 1),
-        ("SRV as RFC 2782 has it", "_web._tcp.service.consul", 33),
+        ("RFC 2782 SRV", "_web._tcp.service.consul", 33),
     ] {
         let queries = [query(name, record)];
         let allocations = count_allocations(&["127.0.0.1"], true, real.clone(), &queries, 3);

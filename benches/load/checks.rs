@@ -60,7 +60,7 @@ struct Arrivals(Arc<Mutex<Vec<(usize, Instant)>>>);
 
 impl Arrivals {
     fn lock(&self) -> MutexGuard<'_, Vec<(usize, Instant)>> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("the lock is never poisoned")
     }
 }
 

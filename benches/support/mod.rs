@@ -1,6 +1,6 @@
 //! Shared benchmark support: a catalog of any size, and a directory on disk.
 
-#![allow(dead_code, reason = "each bench uses a part of it")]
+#![allow(dead_code, reason = "each bench uses only some of these helpers")]
 
 pub(crate) mod disk;
 

@@ -51,7 +51,7 @@ pub(super) fn open_api(
         if !found.alive_changed {
             return;
         }
-        tracing::info!(target: "herald::agent", "servers to ask: {:?}", found.alive);
+        tracing::info!(target: "herald::agent", "known servers: {:?}", found.alive);
         if let Some(views) = &views_handle {
             views.servers_changed();
         }

@@ -90,12 +90,12 @@ pub(super) fn log_reduced_limits(limit: usize, requested: &Config, effective: &C
     if (http, dns, rpc) == limits(requested) {
         return;
     }
-    let agents = rpc.map(|count| format!("{count} of agents and servers, "));
+    let agents = rpc.map(|count| format!("{count} RPC connections, "));
     tracing::info!(
         target: "herald::agent",
-        "this process may have {limit} files and sockets open, which is enough for {}{http} \
-         connections over HTTP and {} over DNS; LimitNOFILE in its systemd unit (or ulimit -n) \
-         allows more",
+        "the file descriptor limit is {limit}, which is enough for {}{http} \
+         HTTP connections and {} DNS connections; raise LimitNOFILE (or ulimit -n) \
+         to allow more",
         agents.unwrap_or_default(),
         dns.unwrap_or_default(),
     );

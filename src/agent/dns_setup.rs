@@ -128,7 +128,7 @@ pub(super) async fn start(
         freshness,
         unencodable: metrics.register(
             "dns_unencodable",
-            "Records left out of answers because they cannot be encoded",
+            "Records omitted from answers because they cannot be encoded",
             Counter::default(),
         ),
         partial_log: Some(Arc::default()),

@@ -20,14 +20,15 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
         loop {
             // Compare terms, so that a re-election is announced even if the step-down was never
             // observed.
-            let won = status.wait_for(|status| status.is_leader() && announced_term != Some(status.term));
+            let won =
+                status.wait_for(|status| status.is_leader() && announced_term != Some(status.term));
             match won.await {
                 Ok(status) => announced_term = Some(status.term),
                 Err(_) => return,
             }
             let payload = lan.name().as_bytes();
             if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, false).await {
-                tracing::warn!(target: "herald::agent", "cannot tell others that this server leads: {error}");
+                tracing::warn!(target: "herald::agent", "cannot announce the new leader: {error}");
             }
         }
     });

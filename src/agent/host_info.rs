@@ -170,7 +170,7 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     let known = path.ancestors().find(|path| path.exists());
     let path = known.unwrap_or(Path::new("/"));
     let Ok(stat) = statvfs(path).inspect_err(|error| {
-        let text = format!("cannot look at the disk of {}: {error}", path.display());
+        let text = format!("cannot read disk usage of {}: {error}", path.display());
         read_errors.0.push(text);
     }) else {
         return json!({"path": path.display().to_string()});
@@ -199,7 +199,7 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
 fn disk(path: &Path, troubles: &mut ReadErrors) -> Value {
     troubles
         .0
-        .push("disks are not looked at on this system".to_owned());
+        .push("disk usage is not supported on this system".to_owned());
     json!({"path": path.display().to_string()})
 }
 

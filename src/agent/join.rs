@@ -59,7 +59,7 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
         if reached == 0 {
             return Err(JoinError { pool: name, failed });
         }
-        tracing::info!(target: "herald::agent", "joined the {name} pool by {reached} agents");
+        tracing::info!(target: "herald::agent", "joined the {name} pool through {reached} agents");
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ pub(super) fn spawn_retry_join(
             }
             match retry_join(&pool, &join.retry, join.interval, join.max_attempts).await {
                 Ok(reached) => {
-                    tracing::info!(target: "herald::agent", "joined the {name} pool by {reached} agents");
+                    tracing::info!(target: "herald::agent", "joined the {name} pool through {reached} agents");
                     rejoin_when_isolated(name, &join, &pool).await;
                 }
                 Err(error) => {
@@ -120,8 +120,8 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
                 let (interval, reasons) = (join.interval, format_join_failures(&failed));
                 tracing::info!(
                     target: "herald::agent",
-                    "no other server is left in the {name} pool, and retry_join reaches nobody; \
-                     tried again every {interval:?}: {reasons}"
+                    "no other server is left in the {name} pool, and retry_join reached no agent; \
+                     retrying every {interval:?}: {reasons}"
                 );
             }
             // The join took time and may have changed the members, so check again.
@@ -158,7 +158,7 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
                 for (target, reason) in failed {
                     tracing::debug!(
                         target: "herald::agent",
-                        "cannot join {target} in the WAN pool, which is tried again: {reason}"
+                        "cannot join {target} in the WAN pool, will retry: {reason}"
                     );
                 }
             }

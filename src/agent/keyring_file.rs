@@ -23,7 +23,7 @@ pub enum KeyringFileError {
         source: LoadError,
     },
     /// Its directory cannot be created.
-    #[error("cannot make directory {}: {source}", .path.display())]
+    #[error("cannot create directory {}: {source}", .path.display())]
     Directory {
         /// The directory.
         path: PathBuf,

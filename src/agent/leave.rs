@@ -180,13 +180,13 @@ impl RaftMembership {
         if let Some(voters) = fragile_voter_count(&status) {
             tracing::warn!(
                 target: "herald::agent",
-                "leaves a cluster of {voters} servers: those that stay tolerate no failure"
+                "leaving a cluster of {voters} servers: the remaining ones cannot tolerate a failure"
             );
         }
         if status.is_leader() && !self.raft.step_down().await {
             tracing::warn!(
                 target: "herald::agent",
-                "no other server takes the lead over: they elect one when this one is gone"
+                "leadership transfer failed: the other servers will elect a leader once this one is gone"
             );
         }
     }
@@ -214,8 +214,8 @@ impl RaftMembership {
         if !proposed && !removed {
             tracing::warn!(
                 target: "herald::agent",
-                "the other servers have not taken this one out of the cluster within {limit:?}: it \
-                 counts as a voter that has failed"
+                "the other servers have not removed this one from the cluster within {limit:?}: it \
+                 now counts as a failed voter"
             );
         }
     }

@@ -138,7 +138,7 @@ impl LevelHandle {
     /// Sets the log level.
     pub fn set(&self, level: Level) {
         if let Err(error) = self.0.reload(targets(level)) {
-            tracing::warn!("the log level stays as it is: {error}");
+            tracing::warn!("cannot change the log level: {error}");
         }
     }
 }

@@ -111,7 +111,7 @@ fn load_keyring(
     {
         tracing::warn!(
             target: "herald::agent",
-            "the {name} keyring does not hold the key that encrypt gives, and is used as it is"
+            "the {name} keyring does not contain the key from encrypt; using the keyring as is"
         );
     }
     Ok(keys)

@@ -171,7 +171,7 @@ impl Reloader {
         if !keys.is_empty() {
             tracing::warn!(
                 target: "herald::agent",
-                "these keys are not what this agent was started with, and take a restart to change: {keys}"
+                "these settings have changed since startup and require a restart: {keys}"
             );
         }
         Ok(())

@@ -131,7 +131,7 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
             let mut own = Arc::unwrap_or_clone(Arc::clone(&own.tags));
             own.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
             if let Err(error) = pool.set_tags(own).await {
-                tracing::warn!(target: "herald::agent", "cannot tell others that Raft has stopped: {error}");
+                tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
             }
         }
     });

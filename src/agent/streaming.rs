@@ -33,7 +33,7 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
                 tracing::warn!(
                     target: "herald::agent",
                     "{name} runs Consul {build}: set use_streaming_backend = false in its \
-                     configuration, or reads that wait for changes there may say that a service has \
+                     configuration, or its blocking queries may report that a service has \
                      no instances"
                 );
             }

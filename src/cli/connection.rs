@@ -191,7 +191,7 @@ fn default_address() -> Result<HttpAddress> {
         .unwrap_or(DEFAULT_ADDRESS)
         .trim()
         .parse()
-        .with_context(|| format!("the file of HERALD_{ADDRESS_FILE}"))
+        .with_context(|| format!("invalid address in the file named by HERALD_{ADDRESS_FILE}"))
 }
 
 /// Converts a legacy `-rpc-addr` to the same host's HTTP address, and prints a notice.
@@ -202,8 +202,8 @@ fn rpc_address(text: &str) -> Result<HttpAddress> {
     target.port = DEFAULT_HTTP_PORT;
     let address = HttpAddress::Plain(target);
     eprintln!(
-        "-rpc-addr={text}: there is no RPC interface for commands any more; asking {address} over \
-         HTTP. -http-addr={address} says the same without this notice."
+        "-rpc-addr={text}: commands no longer use RPC; connecting to {address} over \
+         HTTP. Use -http-addr={address} to avoid this notice."
     );
     Ok(address)
 }

@@ -78,7 +78,7 @@ async fn supervise(name: &str, args: &[String]) -> Result<u8> {
         Err(error) => {
             // The name may be a misspelt command rather than a missing program, so report both.
             eprintln!("{}", unknown_command("herald", &COMMANDS, name));
-            eprintln!("It does not run as a program either: {error}");
+            eprintln!("It cannot be run as a program either: {error}");
             return Ok(127);
         }
     };

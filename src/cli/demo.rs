@@ -69,8 +69,8 @@ async fn demonstrate(stay: bool) -> Result<()> {
 }
 
 async fn show(agent: &Agent, stay: bool) -> Result<()> {
-    let dns = *agent.dns_addresses().first().context("DNS is off")?;
-    let http = *agent.http_addresses().first().context("HTTP is off")?;
+    let dns = *agent.dns_addresses().first().context("DNS is disabled")?;
+    let http = *agent.http_addresses().first().context("HTTP is disabled")?;
     announce(&format!(
         "An agent is running: HTTP on {http}, DNS on {dns} (UDP and TCP)."
     ));
@@ -166,7 +166,7 @@ impl Demo {
     async fn stay_running(&self, http: SocketAddr) -> Result<()> {
         let (ip, port) = (self.dns.ip(), self.dns.port());
         let mut interruption = InterruptListener::listen()?;
-        announce("The agent keeps running; try, and end it with ^C:");
+        announce("The agent keeps running until you press ^C. Try these commands:");
         print(&format!(
             "dig @{ip} -p {port} hello.service.consul SRV\n\
              dig @{ip} -p {port} hello.service.consul A +tcp\n\
@@ -200,7 +200,7 @@ fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
         .count();
     ensure!(
         with_address == count,
-        "wrong answer: {with_address} targets come with their address, expected {count}"
+        "wrong answer: {with_address} targets have a glue address, expected {count}"
     );
     Ok(())
 }

@@ -55,9 +55,9 @@ fn path(question: &[String]) -> Result<String> {
             encode(name),
             encode(record_type)
         )),
-        [] => bail!("A name is needed, as in: herald explain web.service.consul SRV"),
+        [] => bail!("A name is required, for example: herald explain web.service.consul SRV"),
         [..] => bail!(
-            "Only a name and a type are allowed, {} were given",
+            "Expected a name and an optional type, got {} arguments",
             question.len()
         ),
     }

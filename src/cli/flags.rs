@@ -147,7 +147,7 @@ fn boolean(flag: &str, value: Option<&str>) -> Result<bool, String> {
         return Ok(true);
     };
     parse_bool(value).ok_or_else(|| {
-        format!("invalid boolean value {value:?} for -{flag}: it is neither true nor false")
+        format!("invalid boolean value {value:?} for -{flag}: expected true or false")
     })
 }
 
@@ -180,7 +180,7 @@ fn go_style_error(error: &clap::Error) -> String {
         ErrorKind::UnknownArgument | ErrorKind::TooManyValues => {
             format!("unexpected argument {:?}", text(ContextKind::InvalidArg))
         }
-        ErrorKind::MissingRequiredArgument => "an argument is missing".to_owned(),
+        ErrorKind::MissingRequiredArgument => "a required argument is missing".to_owned(),
         ErrorKind::ArgumentConflict => {
             let given = text(ContextKind::InvalidArg);
             let others = match error.get(ContextKind::PriorArg) {

@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         .get("x-consul-knownleader")
         .is_some_and(|it| it == "false")
     {
-        eprintln!("The server has no leader: changes since it lost it are missing.");
+        eprintln!("The server has no leader: changes since it lost the leader are missing.");
     }
     if let Format::Json = options.format {
         print(&format!("{response:#}\n"));
@@ -92,10 +92,13 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     print(&table(&rows));
     if changes.is_empty() {
         eprintln!(
-            "No such change is known. During an upgrade, the history begins with the last server."
+            "No matching changes. During an upgrade, the history starts once the last server is upgraded."
         );
     } else if changes.len() == options.limit.get() {
-        eprintln!("These are the newest {}; -limit shows more.", options.limit);
+        eprintln!(
+            "Showing the newest {}; raise -limit to see more.",
+            options.limit
+        );
     }
     Ok(())
 }

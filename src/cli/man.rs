@@ -27,7 +27,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         return Err(anyhow::anyhow!("man needs one directory to write to").into());
     };
     std::fs::create_dir_all(directory)
-        .with_context(|| format!("cannot make the directory {}", directory.display()))?;
+        .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     let mut root = tree();
     // Building gives each subcommand its full name, which the page's file name needs.
     root.build();

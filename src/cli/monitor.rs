@@ -62,7 +62,7 @@ async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
     }
     // The stream is endless, so its end is an error unless this side closed it.
     if !reader_gone {
-        bail!("The agent ended the log: it has stopped or crashed.");
+        bail!("The log stream ended: the agent has stopped or crashed.");
     }
     Ok(())
 }

@@ -124,5 +124,5 @@ fn find(coordinates: &[Entry], node: &str) -> Result<Coordinate> {
         bail!("Could not find a coordinate for node {node:?}");
     };
     Coordinate::new(&coord.vec, coord.error, coord.adjustment, coord.height)
-        .with_context(|| format!("the coordinate of node {node:?}"))
+        .with_context(|| format!("invalid coordinate of node {node:?}"))
 }

@@ -199,8 +199,8 @@ impl Overview {
         // Without a leader, health in the catalog is frozen. Node liveness still comes from gossip.
         let (instances, age) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
-            let age = ", when there last was a leader";
-            (format!("{down} down, {} in all{age}", instances.all), age)
+            let age = " (as of the last leader)";
+            (format!("{down} down, {} total{age}", instances.all), age)
         } else {
             (format!("{} of {} up", instances.up, instances.all), "")
         };
@@ -208,7 +208,7 @@ impl Overview {
             row!["Servers:", self.quorum()],
             row![
                 "Services:",
-                format!("{down} down, {degraded} degraded, {all} in all{age}")
+                format!("{down} down, {degraded} degraded, {all} total{age}")
             ],
             row!["Instances:", instances],
             row![
@@ -239,7 +239,7 @@ impl Overview {
         let (all, needed) = (self.servers.len(), self.servers.len() / 2 + 1);
         let leader = match self.leader.as_str() {
             "" => "no leader".to_owned(),
-            leader => format!("{leader} leads"),
+            leader => format!("leader is {leader}"),
         };
         let text = format!(
             "{} of {all} alive, quorum is {needed}, {leader}",

@@ -62,7 +62,7 @@ impl KnownNames {
             // A dotted name without a match gets no hint. A single word gets the general syntax.
             None if name.contains('.') => None,
             None => Some(format!(
-                "the name of a service is {name}.service.{domain}, that of a node {name}.node.{domain}"
+                "use {name}.service.{domain} for a service, or {name}.node.{domain} for a node"
             )),
         }
     }

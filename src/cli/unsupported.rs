@@ -9,16 +9,14 @@ use super::Exit;
 pub(super) fn rejection(name: &str) -> Option<Exit> {
     let reason = match name {
         "snapshot" => "not supported yet: herald cannot save or restore snapshots",
-        "acl" | "login" | "logout" => "not offered: herald has no access control lists",
-        "config" => {
-            "not offered: configuration entries are for a service mesh, which herald is not"
-        }
-        "connect" => "not offered: herald is not a service mesh",
-        "debug" => "not offered: `herald info` and `herald monitor` show what an agent does",
-        "intention" => "not offered: intentions are for a service mesh, which herald is not",
-        "peering" => "not offered: herald has no cluster peering",
-        "tls" => "not offered: create certificates with a dedicated tool, such as openssl",
-        "troubleshoot" => "not offered: it examines a service mesh, which herald is not",
+        "acl" | "login" | "logout" => "not supported: herald has no access control lists",
+        "config" => "not supported: configuration entries need a service mesh, and herald has none",
+        "connect" => "not supported: herald has no service mesh",
+        "debug" => "not supported: use `herald info` and `herald monitor` to inspect an agent",
+        "intention" => "not supported: intentions need a service mesh, and herald has none",
+        "peering" => "not supported: herald has no cluster peering",
+        "tls" => "not supported: create certificates with a dedicated tool, such as openssl",
+        "troubleshoot" => "not supported: it examines a service mesh, and herald has none",
         _ => return None,
     };
     Some(anyhow!("The command {name:?} is {reason}.").into())

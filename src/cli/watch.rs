@@ -115,7 +115,7 @@ async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
     let failed = |error: &ReadError, pause: Duration| {
         let error = error.to_string();
         eprintln!(
-            "Error querying agent: {}; trying again in {pause:?}",
+            "Error querying agent: {}; retrying in {pause:?}",
             escape(&error)
         );
     };
@@ -173,7 +173,9 @@ impl Program {
             }
             WaitOutcome::NeedsTerminal => {
                 program.terminate().await;
-                bail!("Error executing handler: it needs the terminal, which another job has")
+                bail!(
+                    "Error executing handler: it needs the terminal, but this command runs in the background"
+                )
             }
         }
     }

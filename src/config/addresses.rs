@@ -49,7 +49,7 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
     let mut words = text.split_whitespace();
     if words.any(|word| word.starts_with("provider=")) {
         return Err(format!(
-            "cloud auto-join is not supported ({text:?}): name agents or addresses"
+            "cloud auto-join is not supported ({text:?}): list host names or addresses"
         ));
     }
     let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
@@ -108,7 +108,7 @@ fn validate_target(target: &str) -> Result<(), String> {
     } else {
         let (host, port) = target.split_at(target.find(':').unwrap_or(target.len()));
         if !is_host(host) {
-            return reject("expected a name or address, and perhaps a port");
+            return reject("expected a name or address with an optional port");
         }
         port
     };

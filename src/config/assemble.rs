@@ -140,7 +140,9 @@ fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
         .filter_map(|(key, domain)| Some((key, domain?)))
         .filter(|(_, domain)| domain.rsplit('.').next() == Some("arpa"))
         .map(|(key, domain)| {
-            let message = format!("domain {domain:?} is arpa or below it, where reverse names are");
+            let message = format!(
+                "domain {domain:?} is in the arpa zone, which is reserved for reverse lookups"
+            );
             Problem::for_key(key, message)
         })
         .collect();

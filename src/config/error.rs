@@ -20,7 +20,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// A file exceeds the size limit.
-    #[error("config: {} has {bytes} bytes, at most {max} are read", .path.display())]
+    #[error("config: {} has {bytes} bytes, the limit is {max}", .path.display())]
     Size {
         /// The path as given.
         path: PathBuf,

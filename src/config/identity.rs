@@ -176,12 +176,12 @@ impl Identity {
         let expect = self.bootstrap_expect;
         let reject = |key, message: &str| Err(tree.problem(key, message));
         if expect > 0 && self.bootstrap {
-            let text = format!("{expect} excludes bootstrap, which means that there are no others");
+            let text =
+                format!("{expect} conflicts with bootstrap, which starts a cluster of one server");
             return reject("bootstrap_expect", &text);
         }
         if expect > 0 && self.development {
-            let text =
-                format!("{expect} is not possible with -dev, where a server is always alone");
+            let text = format!("{expect} conflicts with -dev, which always runs a single server");
             return reject("bootstrap_expect", &text);
         }
         if expect > 0 && !self.server {
@@ -226,9 +226,12 @@ pub(crate) fn raft_directory(data_dir: &Path) -> PathBuf {
 }
 
 fn host_name() -> Result<NodeName, Problem> {
-    let advice = "name the node with -node";
+    let advice = "set a node name with -node";
     let name = nix::unistd::gethostname().map_err(|error| {
-        Problem::for_key("node_name", format!("no host name ({error}): {advice}"))
+        Problem::for_key(
+            "node_name",
+            format!("cannot get the host name ({error}): {advice}"),
+        )
     })?;
     let name = name.to_string_lossy().into_owned();
     name.parse().map_err(|error| {

@@ -26,7 +26,7 @@ from_field! {
 
 /// A string is not a valid log level.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid log level {text:?}, it must be one of trace, debug, info, warn, error")]
+#[error("invalid log level {text:?}, expected one of trace, debug, info, warn, error")]
 pub struct LevelError {
     /// The rejected string.
     pub text: String,

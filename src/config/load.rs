@@ -52,7 +52,7 @@ pub enum Format {
 
 /// A string is not a valid configuration format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("it must be hcl or json")]
+#[error("expected hcl or json")]
 pub struct FormatError;
 
 impl FromStr for Format {

@@ -45,15 +45,16 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
         host => host,
     };
     let found = (host, number).to_socket_addrs();
-    let found = found.map_err(|error| format!("no IP address, and not resolved: {error}"))?;
+    let found =
+        found.map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
     // Prefer IPv4, as Go does: `localhost` often resolves to both, and a local server listens on
     // only one.
     let mut address = found
         .min_by_key(SocketAddr::is_ipv6)
-        .ok_or("it has no address")?;
+        .ok_or("the name has no address")?;
     match (address.ip(), port) {
         (ip, _) if !ip.is_unspecified() => {}
-        (_, None) => return Err("nothing can be sent to a wildcard address".to_owned()),
+        (_, None) => return Err("cannot send queries to a wildcard address".to_owned()),
         // With a port, Go treats the wildcard address as this machine.
         (IpAddr::V4(_), Some(_)) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         (IpAddr::V6(_), Some(_)) => address.set_ip(Ipv6Addr::LOCALHOST.into()),

@@ -26,7 +26,7 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(unverified_server_hostname(config));
     warnings.extend(exposed_gossip_key(tree));
     let key = config.tls.key_file.as_deref();
-    warnings.extend(key.and_then(|path| exposed_file(path, "the key of this agent's certificate")));
+    warnings.extend(key.and_then(|path| exposed_file(path, "this agent's TLS private key")));
     warnings
 }
 
@@ -43,7 +43,7 @@ fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
         .chain(standalone)
         .filter_map(|(place, check)| {
             let error = check.validate_url().err()?;
-            Some(format!("{place}: {error}. It stays critical."))
+            Some(format!("{place}: {error}. The check will stay critical."))
         });
     errors.collect()
 }
@@ -55,11 +55,11 @@ fn even_server_count(expect: u32) -> Option<String> {
     let more = expect.saturating_add(1);
     match expect {
         2 => Some(
-            "bootstrap_expect is 2: a cluster of two servers survives no failure of either. Use 3."
+            "bootstrap_expect is 2: a cluster of two servers cannot tolerate any failure. Use 3."
                 .to_owned(),
         ),
         _ if expect.is_multiple_of(2) => Some(format!(
-            "bootstrap_expect is {expect}: an even number of servers survives no more failures \
+            "bootstrap_expect is {expect}: an even number of servers tolerates no more failures \
              than {less} do. Use {more}."
         )),
         _ => None,
@@ -72,9 +72,9 @@ fn invalid_server_name(identity: &Identity) -> Option<String> {
     let named = !identity.server || is_dns_label(identity.node.as_str());
     (!named).then(|| {
         format!(
-            "The node name {:?} is no host name of letters, digits and '-' alone: NS answers leave \
-             this server out. Without another server the domain has no name server and cannot be \
-             delegated; -node gives another name.",
+            "The node name {:?} is not a valid DNS label (letters, digits and '-'): NS answers omit \
+             this server. Without another server, the domain has no name server and cannot be \
+             delegated; choose another name with -node.",
             identity.node
         )
     })
@@ -86,9 +86,9 @@ fn exposed_script_checks(config: &Config) -> Option<String> {
     let address = config.http.listen.iter().find(is_exposed)?;
     config.local.limits.enable_script_checks.then(|| {
         format!(
-            "enable_script_checks is on and HTTP listens on {address}: every machine that reaches \
-             it can run programs here. With enable_local_script_checks only checks of this agent's \
-             files may."
+            "enable_script_checks is on and HTTP listens on {address}: any machine that can reach \
+             it can run programs here. Use enable_local_script_checks to allow scripts only from \
+             this agent's configuration files."
         )
     })
 }
@@ -96,7 +96,7 @@ fn exposed_script_checks(config: &Config) -> Option<String> {
 /// Warns if remote exec is enabled, which lets any client of the cluster run commands here.
 fn remote_exec_enabled(config: &Config) -> Option<String> {
     (!config.disable_remote_exec).then(|| {
-        "disable_remote_exec is false: everybody who reaches the HTTP port of any agent of this \
+        "disable_remote_exec is false: anyone who can reach the HTTP port of any agent in this \
          cluster can run programs here."
             .to_owned()
     })
@@ -111,9 +111,9 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
     let protected = config.tls.verify_incoming || config.gossip.encrypt.is_some() || has_keys();
     (config.identity.server && reachable && !protected).then(|| {
         format!(
-            "This server has neither a gossip key nor verify_incoming: every machine that reaches \
-             {} can join the cluster and change it. `herald keygen` makes a key, -encrypt @file \
-             gives it to each agent.",
+            "This server has neither a gossip key nor verify_incoming: any machine that can reach \
+             {} can join the cluster and change it. Generate a key with `herald keygen`, and pass \
+             it to each agent with -encrypt @file.",
             lan.advertise.ip()
         )
     })
@@ -123,8 +123,8 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
 fn unverified_server_hostname(config: &Config) -> Option<String> {
     let tls = &config.tls;
     (tls.verify_incoming && !tls.verify_server_hostname).then(|| {
-        "verify_incoming is on without verify_server_hostname: an agent with any certificate of \
-         the authority can pose as a server."
+        "verify_incoming is on without verify_server_hostname: an agent with any certificate from \
+         the CA can impersonate a server."
             .to_owned()
     })
 }
@@ -142,7 +142,7 @@ fn exposed_gossip_key(tree: &Node) -> Option<String> {
         Some(path) => exposed_file(Path::new(path), what),
         None if source.starts_with("flag ") => Some(
             "The gossip key is on the command line, where every user of this machine can read \
-             it: write it to a file and give -encrypt @file."
+             it: write it to a file and use -encrypt @file."
                 .to_owned(),
         ),
         // The key is written inline, so the configuration file itself must be protected.

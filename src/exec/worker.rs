@@ -54,15 +54,15 @@ metrics! {
 /// A job was abandoned. Its program, if started, has been killed.
 #[derive(Debug, thiserror::Error)]
 enum JobError {
-    #[error("its event or its key cannot be read: {0}")]
+    #[error("cannot parse its event or job key: {0}")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("its caller has gone")]
+    #[error("its caller is gone")]
     CallerGone,
-    #[error("this node has started it before")]
+    #[error("this node has already started it")]
     AlreadyStarted,
-    #[error("it has not ended within {MAX_CHUNKS} parts of output")]
+    #[error("it did not finish within {MAX_CHUNKS} output chunks")]
     TooManyChunks,
     #[error("{0}")]
     Program(String),
@@ -88,7 +88,9 @@ pub fn start(
             let worker = Arc::clone(&worker);
             match executions.recv().await {
                 Ok(event) => jobs.spawn(async move { worker.handle_event(&event.payload).await }),
-                Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "jobs came too fast"),
+                Err(RecvError::Lagged(missed)) => {
+                    tracing::warn!(missed, "remote commands arrived too fast and were dropped")
+                }
                 Err(RecvError::Closed) => return,
             }
         }
@@ -106,19 +108,17 @@ impl Worker {
     /// Runs the job that an event payload names, and logs the outcome.
     async fn handle_event(&self, payload: &[u8]) {
         let Ok(_permit) = self.permits.try_acquire() else {
-            tracing::warn!(
-                "a remote command is refused: {MAX_JOBS} are running, which is the limit"
-            );
+            tracing::warn!("remote command rejected: {MAX_JOBS} are running, which is the limit");
             self.metrics.jobs.with(["refused"]).inc();
             return;
         };
         let outcome = match self.run(payload).await {
             Ok(code) => {
-                tracing::info!(code, "a remote command has finished");
+                tracing::info!(code, "remote command finished");
                 "finished"
             }
             Err(error) => {
-                tracing::warn!("a remote command is given up: {error}");
+                tracing::warn!("remote command abandoned: {error}");
                 "abandoned"
             }
         };
@@ -225,7 +225,7 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
         (None, Some(args)) if !args.is_empty() => args.clone(),
         (None, _) => shell_command(&job.command),
     };
-    tracing::info!(?args, "a remote command starts");
+    tracing::info!(?args, "starting remote command");
     Ok((Subprocess::spawn(&args, &[])?, script))
 }
 

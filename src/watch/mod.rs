@@ -120,17 +120,17 @@ async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: Can
             return;
         }
         watch_metrics.read_failures.inc();
-        tracing::warn!(%watch, "a watch cannot read, and tries again in {delay:?}: {error}");
+        tracing::warn!(%watch, "watch read failed, retrying in {delay:?}: {error}");
     };
     let mut view = Watcher::new(shared.client.clone(), subject);
     while let Some(change) = cancel.run_until_cancelled(view.next_change(on_error)).await {
         let outcome = match handler.run(&change, &shared.runner).await {
             Ok(output) => {
-                tracing::debug!(%watch, output, "the handler of a watch has run");
+                tracing::debug!(%watch, output, "watch handler succeeded");
                 "success"
             }
             Err(reason) => {
-                tracing::error!(%watch, "the handler of a watch has failed: {reason}");
+                tracing::error!(%watch, "watch handler failed: {reason}");
                 "failure"
             }
         };

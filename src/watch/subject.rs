@@ -50,9 +50,9 @@ enum Resource {
 pub(crate) enum ReadError {
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("the answer has no X-Consul-Index")]
+    #[error("the response has no X-Consul-Index")]
     MissingIndex,
-    #[error("the answer is not the JSON expected: {0}")]
+    #[error("the response is not the expected JSON: {0}")]
     Json(#[from] serde_json::Error),
 }
 

@@ -42,7 +42,11 @@ impl Parent {
         let mut child = parent.expect("python3 is installed");
         let input = child.stdin.take().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
-        let ports = output.next_line().await.unwrap().expect("it has sockets");
+        let ports = output
+            .next_line()
+            .await
+            .unwrap()
+            .expect("the parent prints its ports");
         let (dns, http) = ports.split_once(' ').unwrap();
         let at = |port: &str| SocketAddr::from((HOST, port.parse().unwrap()));
         Self {
@@ -123,8 +127,7 @@ async fn requests_sent_between_agents_are_served_by_the_next_agent() {
         assert_eq!(parent.line().await, "ended");
     }
     let log = std::fs::read_to_string(parent.directory.0.join("log")).unwrap();
-    let closed =
-        "closed a socket that was handed over, since nothing is configured to listen there: ";
+    let closed = "closed an inherited socket because nothing is configured to listen on it: ";
     let lines = log.lines().filter(|line| line.contains(closed));
     let strays = lines.filter(|line| line.ends_with("(udp), named \"stray\""));
     assert_eq!(strays.count(), 2, "{log}");

@@ -207,7 +207,7 @@ async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
         ),
         (
             r#"{"service": {"name": "consul"}}"#,
-            "z.json:1: service id \"consul\" is kept by the servers themselves",
+            "z.json:1: service id \"consul\" is managed by the servers",
         ),
         (
             r#"{"check": {"name": "c", "args": ["true"], "interval": "10s"}}"#,
@@ -400,7 +400,7 @@ async fn low_file_limit_caps_connections_per_client() {
     eventually(async || effective_limits().await == expected).await;
     // Startup log lines follow the banner, and HTTP responds before the banner is printed.
     let message =
-        "256 of agents and servers, 384 connections over HTTP and 128 over DNS; LimitNOFILE";
+        "256 RPC connections, 384 HTTP connections and 128 DNS connections; raise LimitNOFILE";
     eventually(async || server.log().contains(message)).await;
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
     assert_eq!(effective_limits().await, expected);

@@ -206,7 +206,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     assert_eq!(response.status, 500);
     let text = response.text();
     assert!(
-        text.contains("cannot be kept") && text.contains("local/registrations"),
+        text.contains("cannot be persisted") && text.contains("local/registrations"),
         "{text}"
     );
     assert!(accepted.len() > 2);

@@ -236,7 +236,7 @@ async fn a_restart_keeps_id_keys_and_members() {
     let again = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
     assert_eq!(id(&again), first);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
-    let warned = |line: &String| line.contains("the LAN keyring does not hold the key");
+    let warned = |line: &String| line.contains("the LAN keyring does not contain the key");
     assert!(again.banner.iter().any(warned), "{:?}", again.banner);
     again.stop_with("TERM").await;
     agent.stop().await;

@@ -239,7 +239,7 @@ mod metrics {
                     );
                 }
                 (_, "") => {}
-                _ => panic!("{line} is no {kind}"),
+                _ => panic!("{line} is not a valid {kind} sample"),
             }
         }
         assert!(bucket.1 && families.len() > 30);
@@ -281,7 +281,7 @@ mod metrics {
     async fn unknown_format_is_rejected() {
         let agent = TestAgent::start().await;
         let reply = agent.get("/v1/agent/metrics?format=xml").await;
-        let text = "unknown format \"xml\", it must be prometheus or absent";
+        let text = "unknown format \"xml\", expected prometheus or no format";
         assert_eq!((reply.status, &*reply.text()), (400, text));
         agent.stop().await;
     }
@@ -336,7 +336,11 @@ mod monitor {
                 // The stream is ASCII, so any offset is a char boundary. Avoid rescanning long
                 // streams from the start.
                 seen = self.text.len().saturating_sub(text.len());
-                assert!(self.read_more().await, "it ended with {:?}", self.text);
+                assert!(
+                    self.read_more().await,
+                    "the stream ended with {:?}",
+                    self.text
+                );
             }
             &self.text
         }
@@ -403,14 +407,14 @@ mod monitor {
             quick.read_until(&format!("test: {number} ")).await;
             quick.text.clear();
         }
-        let gap = "lines were left out: lines=";
+        let gap = "lines were dropped: lines=";
         slow.read_until(gap).await;
         let lost = loop {
             let (_, rest) = slow.text.split_once(gap).unwrap();
             if let Some((lost, _)) = rest.split_once('\n') {
                 break lost.parse::<usize>().unwrap();
             }
-            assert!(slow.read_more().await, "it ended");
+            assert!(slow.read_more().await, "the stream ended early");
         };
         let seen = slow.text.matches("[INFO]  test: ").count();
         assert!(lost > 0);
@@ -446,7 +450,7 @@ mod monitor {
         let mut more = LogStream::open_from([127, 0, 0, 3], api.address, "").await;
         more.read_until("429 Too Many Requests").await;
         let reply = get(api.address, "/v1/agent/monitor").await;
-        let text = "too many log streams from this address, at most 8 may";
+        let text = "too many log streams from this address, the limit is 8";
         assert_eq!((reply.status, &*reply.text()), (429, text));
         assert_eq!(reply.header("Retry-After"), Some("1"));
         streams.remove(0);
@@ -489,7 +493,7 @@ mod monitor {
         assert_eq!(
             printed,
             Vec::<String>::new(),
-            "the log itself has errors only"
+            "the agent's own log contains only errors"
         );
         let seen = info.read_rest().await;
         assert!(!seen.contains("[TRACE]"), "{seen}");

@@ -269,7 +269,7 @@ async fn bad_definitions_are_rejected_with_file_and_line() {
         (&http(r#"path="ftp://a/""#), "unsupported protocol scheme"),
         (
             &http(r#"path="http://a/" method="a b""#),
-            "no method may have",
+            "method contains invalid characters",
         ),
     ];
     let text = cases.map(|(fields, _)| format!("watches {{ {fields} }}\n"));

@@ -137,7 +137,7 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
         ),
         (
             r#""server": true, "service": {"name": "consul"}"#,
-            Some("is kept by the servers themselves"),
+            Some("is managed by the servers"),
         ),
         (
             r#""service": {"name": "a"}, "check": {"name": "c", "ttl": "9s", "service_id": "a"}"#,
@@ -353,7 +353,7 @@ impl AgentProcess {
                     return;
                 }
                 let line = self.lines.next_line().await.unwrap();
-                seen.push(line.expect("the agent runs"));
+                seen.push(line.expect("the agent is still running"));
             }
         };
         let found = tokio::time::timeout(PROCESS_TIMEOUT, read).await;
@@ -514,7 +514,7 @@ async fn hcl_flag_and_config_format_are_honoured() {
     );
     agent.stop_with("TERM").await;
     let finished = herald(&["agent", "-dev", "-config-format=yaml"]).await;
-    let expected_error = "invalid value \"yaml\" for flag -config-format: it must be hcl or json";
+    let expected_error = "invalid value \"yaml\" for flag -config-format: expected hcl or json";
     assert!(
         finished.code == 1 && finished.err.starts_with(expected_error),
         "{}",
@@ -541,7 +541,7 @@ async fn signals_stop_a_server_cleanly_within_two_seconds() {
                 "{lines:?}"
             );
             let failed = lines.iter().find(|line| line.contains("[ERROR]"));
-            assert_eq!(failed, None, "nothing went wrong");
+            assert_eq!(failed, None, "no error is logged");
             shortest = shortest.min(elapsed);
         }
         assert!(shortest < MAX_SHUTDOWN_TIME, "{shortest:?}");
@@ -593,7 +593,7 @@ async fn sighup_reloads_the_configuration() {
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent
-        .wait_for_line(&["[WARN]  agent: ", "take a restart to change: datacenter"])
+        .wait_for_line(&["[WARN]  agent: ", "require a restart: datacenter"])
         .await;
     directory.write("a.json", "{\n\"serevr\": true}");
     signal(id, "HUP");
@@ -732,7 +732,7 @@ async fn bootstrap_expect_of_two_logs_a_warning() {
 async fn server_warns_if_its_name_is_not_a_valid_host_name() {
     for (name, warned) in [("a_b", true), ("a.b", true), ("ünï", true), ("a-b1", false)] {
         let agent = AgentProcess::start(program(), &["-dev", "-node", name]).await;
-        let warning = format!("The node name {name:?} is no host name of letters");
+        let warning = format!("The node name {name:?} is not a valid DNS label");
         let starting = |start: &str| {
             let start = format!("{start}{warning}");
             agent.banner.iter().any(|line| line.starts_with(&start))

@@ -91,7 +91,7 @@ impl Shell {
             .read_to_string(&mut self.output);
         timeout(PROCESS_TIMEOUT, rest)
             .await
-            .expect("all processes end")
+            .expect("all processes exit")
             .unwrap();
         self.output
     }

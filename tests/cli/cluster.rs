@@ -280,6 +280,6 @@ async fn list_peers_fails_on_a_server_without_a_cluster() {
     let script = ScriptedServer::start(vec![ok(r#"{"Servers": [], "Index": 0}"#)]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["operator", "raft", "list-peers", &address]).await;
-    let text = "Error getting the servers: this server is in no cluster yet\n";
+    let text = "Error getting the servers: this server is not in a cluster yet\n";
     finished.assert_output(1, "", text);
 }

@@ -100,7 +100,7 @@ async fn client_certificate_is_presented_when_required() {
     let finished = herald(&["members", &address, &file, &certificate, &key]).await;
     finished.assert_output(0, &members_output(&agent), "");
     let finished = herald(&["members", &address, &file, &certificate]).await;
-    let text = "a client certificate and its key are given together or not at all\n";
+    let text = "a client certificate and its key must be specified together\n";
     finished.assert_output(1, "", text);
     agent.stop().await;
 }
@@ -153,7 +153,7 @@ async fn unusable_ca_files_are_named_in_the_error() {
     let empty = directory.write("empty.pem", "nothing here\n");
     let address = "-http-addr=https://127.0.0.1:9";
     let file = format!("-ca-file={}", empty.display());
-    let text = format!("no authorities in {}\n", empty.display());
+    let text = format!("no CA certificates in {}\n", empty.display());
     herald(&["info", address, &file])
         .await
         .assert_output(1, "", &text);
@@ -162,7 +162,7 @@ async fn unusable_ca_files_are_named_in_the_error() {
         finished.code == 1
             && finished
                 .err
-                .starts_with("cannot read authorities /nowhere/ca.pem: "),
+                .starts_with("cannot read CA certificates /nowhere/ca.pem: "),
         "{}",
         finished.err
     );
@@ -171,7 +171,7 @@ async fn unusable_ca_files_are_named_in_the_error() {
         finished.code == 1
             && finished
                 .err
-                .starts_with("cannot read directory of authorities /nowhere: "),
+                .starts_with("cannot read CA directory /nowhere: "),
         "{}",
         finished.err
     );
@@ -251,8 +251,8 @@ async fn legacy_rpc_addr_flag_falls_back_to_http() {
     let _proxy = Proxy::plain(listen, agent.http_address()).await;
     let flag = format!("-rpc-addr={host}:8400");
     let notice = format!(
-        "{flag}: there is no RPC interface for commands any more; asking {host}:8500 over HTTP. \
-         -http-addr={host}:8500 says the same without this notice.\n"
+        "{flag}: commands no longer use RPC; connecting to {host}:8500 over HTTP. \
+         Use -http-addr={host}:8500 to avoid this notice.\n"
     );
     herald(&["members", &flag])
         .await

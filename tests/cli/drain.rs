@@ -7,8 +7,8 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::put;
 
-const DRAINED: &str = "Drained service: web/1 (1 of 1 servers confirm)\n";
-const UNDRAINED: &str = "Ended the drain of service: web/1 (1 of 1 servers confirm)\n";
+const DRAINED: &str = "Drained service: web/1 (1 of 1 servers confirmed)\n";
+const UNDRAINED: &str = "Ended the drain of service: web/1 (1 of 1 servers confirmed)\n";
 
 async fn start() -> TestAgent {
     let agent = TestAgent::start().await;
@@ -118,7 +118,7 @@ async fn an_undo_before_the_first_registration_succeeds() {
 async fn bad_input_is_rejected_and_drains_nothing() {
     let agent = start().await;
     for (arguments, text) in [
-        ("wbe/1", "no instance with the id \"wbe/1\""),
+        ("wbe/1", "no instance with ID \"wbe/1\""),
         ("web/1 -wait 31s", "up to 30s"),
         ("web/1 -wait 0s", "above 0s"),
         ("web/1 -wait 2", "expected a duration"),

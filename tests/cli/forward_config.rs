@@ -50,7 +50,7 @@ async fn address_and_domains_are_read_from_the_agent() {
 
 #[tokio::test]
 async fn agent_without_a_fixed_dns_port_is_rejected_with_advice() {
-    for (port, reason) in [(-1, "DNS is off"), (0, "another DNS port at each start")] {
+    for (port, reason) in [(-1, "DNS is disabled"), (0, "a new DNS port at each start")] {
         let agent = TestAgent::with_config(&json!({"ports": {"dns": port}}).to_string()).await;
         assert_rejected(&run_cli(&agent, "forward-config unbound").await, reason);
     }
@@ -118,10 +118,10 @@ async fn bad_input_is_rejected_with_the_reason() {
         ("bind -domain a\";b", "must consist of labels"),
         ("bind -domain .", "must consist of labels"),
         ("bind -reverse 10.0.0.0", "invalid CIDR address"),
-        ("bind -reverse 10.1.2.3/8", "begins at 10.0.0.0/8"),
-        ("bind -reverse ::/0", "all reverse names"),
+        ("bind -reverse 10.1.2.3/8", "did you mean 10.0.0.0/8?"),
+        ("bind -reverse ::/0", "all reverse lookups"),
         ("-secondary unbound", "expected one of bind, knot, nsd"),
-        ("-secondary bind unbound", "neither a resolver nor -reverse"),
+        ("-secondary bind unbound", "no resolver or -reverse"),
         ("bind -key-name k", "need -secondary"),
         (
             "-secondary nsd -dns-addr ::1 -key-name k",
@@ -142,7 +142,7 @@ async fn bad_input_is_rejected_with_the_reason() {
         ("resolv.conf -dns-addr ::1", "agent with -dns-port=53"),
         (
             "resolv.conf -dns-addr [::1]:53 -dns-addr [::2]:53 -dns-addr [::3]:53",
-            "room for 2 agents, 3 were given",
+            "at most 2 agents, but 3 were given",
         ),
     ] {
         assert_rejected(&forward_config(arguments).await, reason);

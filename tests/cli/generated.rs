@@ -123,6 +123,6 @@ async fn manual_pages_need_a_directory() {
     let directory = Directory::new();
     let file = directory.write("file", "");
     let file = file.to_str().unwrap();
-    let text = format!("cannot make the directory {file}: File exists (os error 17)\n");
+    let text = format!("cannot create the directory {file}: File exists (os error 17)\n");
     herald(&["man", file]).await.assert_output(1, "", &text);
 }

@@ -202,9 +202,10 @@ async fn put_acquires_and_releases_a_lock() {
 #[tokio::test]
 async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
     let agent = populated_agent().await;
-    let text = "Error! Missing KEY argument; to delete all keys, give the prefix \"\"";
+    let text = "Error! Missing KEY argument; to delete all keys, pass the prefix \"\"";
     assert_fails(&agent, "delete -recurse", text).await;
-    let text = "Error! The last segment of the prefix is empty, so it would name a wider tree";
+    let text =
+        "Error! The last segment of the prefix is empty, so it would delete more than intended";
     for line in ["delete -recurse /", "delete -recurse a//"] {
         assert_fails(&agent, line, text).await;
     }

@@ -232,7 +232,7 @@ async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
     let third = Contender::start(program(), address, "-n=2", HOLD);
     destroy(&agent, "first").await;
     let third = third.wait_for_line("held").await;
-    let text = format!("Lock lost: the session no longer holds it\n{TERMINATED}");
+    let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
     first.finish().await.assert_output(0, "", &text);
     second.finish().await.assert_output(0, "", "");
     third.finish().await.assert_output(0, "", "");
@@ -244,7 +244,7 @@ async fn lost_lock_kills_the_process_group_and_lock_delay_blocks_others() {
     let agent = TestAgent::start_registered().await;
     let holder = holder(agent.http_address(), "-name=x -child-exit-code", LINGER).await;
     destroy(&agent, "x").await;
-    let text = format!("Lock lost: the session no longer holds it\n{TERMINATED}");
+    let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
     holder.finish().await.assert_output(2, "", &text);
     let finished = run(&agent, "-timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
@@ -290,7 +290,7 @@ async fn the_program_does_not_outlive_a_killed_command() {
     eventually(async || count() == 2).await;
     holder.signal("KILL");
     let output = timeout(PROCESS_TIMEOUT, holder.0.wait_with_output()).await;
-    output.expect("the whole group ends").unwrap();
+    output.expect("the whole process group exits").unwrap();
     agent.stop().await;
 }
 

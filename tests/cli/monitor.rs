@@ -90,7 +90,7 @@ async fn flags_become_parameters() {
         let mut script = ScriptedServer::start(vec![end]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], arguments].concat()).await;
-        let text = "The agent ended the log: it has stopped or crashed.\n";
+        let text = "The log stream ended: the agent has stopped or crashed.\n";
         finished.assert_output(1, "a\nb\n", text);
         let request = script.request().await;
         assert_eq!(request.lines().next(), Some(expected));
@@ -182,6 +182,6 @@ async fn real_agents_log_is_streamed_at_the_requested_level() {
     let stderr = String::from_utf8(finished.stderr).unwrap();
     assert_eq!(
         stderr,
-        "The agent ended the log: it has stopped or crashed.\n"
+        "The log stream ended: the agent has stopped or crashed.\n"
     );
 }

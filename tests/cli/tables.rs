@@ -145,8 +145,7 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let agent = TestAgent::start().await;
     run_cli(&agent, "services register -name web -id front-1").await;
     for id in ["web", "fornt-1"] {
-        let text =
-            format!("This agent has no service with the id {id:?}, did you mean \"front-1\"?\n");
+        let text = format!("This agent has no service with ID {id:?}, did you mean \"front-1\"?\n");
         run_cli(&agent, &format!("services deregister -id {id}"))
             .await
             .assert_output(1, "", &text);
@@ -158,7 +157,7 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     run_cli(&agent, "services register -name db").await;
     let finished = run_cli(&agent, &format!("services deregister {}", file.display())).await;
     // Services after a missing one are still deregistered.
-    let text = "This agent has no service with the id \"gone\". Only the agent that registered a \
+    let text = "This agent has no service with ID \"gone\". Only the agent that registered a \
                 service can remove it: see -http-addr.\n";
     finished.assert_output(1, "Deregistered service: db\n", text);
     let none: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
@@ -189,7 +188,7 @@ async fn invalid_service_arguments_are_rejected_before_any_request() {
         ),
         (
             &["register", "-name=web", "web.json"],
-            "Either flags or files describe services, not both.\n",
+            "Specify services with either flags or files, not both.\n",
         ),
         (
             &["register", "-name=web", "-meta=x"],
@@ -382,7 +381,7 @@ async fn service_file_errors_are_reported_with_line_numbers_before_any_request()
         (
             "end.hcl",
             "service {",
-            "end.hcl:1: service: expected a key, found the end\n",
+            "end.hcl:1: service: expected a key, found end of input\n",
         ),
     ] {
         let file = directory.write(name, text);

@@ -117,15 +117,15 @@ async fn unsupported_commands_say_why() {
         ("acl", "herald has no access control lists"),
         (
             "config",
-            "configuration entries are for a service mesh, which herald is not",
+            "configuration entries need a service mesh, and herald has none",
         ),
-        ("connect", "herald is not a service mesh"),
+        ("connect", "herald has no service mesh"),
         (
             "intention",
-            "intentions are for a service mesh, which herald is not",
+            "intentions need a service mesh, and herald has none",
         ),
     ] {
-        let text = format!("The command \"{name}\" is not offered: {reason}.\n");
+        let text = format!("The command \"{name}\" is not supported: {reason}.\n");
         herald(&[name, "get", "-x"])
             .await
             .assert_output(1, "", &text);
@@ -134,9 +134,9 @@ async fn unsupported_commands_say_why() {
 
 #[tokio::test]
 async fn legacy_join_syntax_is_accepted() {
-    let notice = "-rpc-addr=127.0.0.254:8400: there is no RPC interface for commands any more; \
-                  asking 127.0.0.254:8500 over HTTP. -http-addr=127.0.0.254:8500 says the same \
-                  without this notice.\n";
+    let notice = "-rpc-addr=127.0.0.254:8400: commands no longer use RPC; \
+                  connecting to 127.0.0.254:8500 over HTTP. Use -http-addr=127.0.0.254:8500 \
+                  to avoid this notice.\n";
     let refused = "Error joining address '127.0.0.1': Put \
                    \"http://127.0.0.254:8500/v1/agent/join/127.0.0.1\": dial tcp \
                    127.0.0.254:8500: connect: connection refused\nFailed to join any nodes.\n";

@@ -110,7 +110,7 @@ async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
     cluster.add(1, &["-bootstrap-expect=2"]);
     cluster.add(2, &["-bootstrap-expect=3"]);
     let [first, second] = &*cluster.servers else {
-        panic!("there are two");
+        panic!("the cluster has two servers");
     };
     wait_until(async || first.log().contains("s2 has bootstrap_expect 3")).await;
     wait_until(async || second.log().contains("s1 has bootstrap_expect 2")).await;
@@ -158,5 +158,5 @@ async fn server_with_a_log_does_not_bootstrap_again() {
     load.wait_for_progress(&[0]).await;
     load.finish(&cluster).await;
     let log = cluster.servers[0].log();
-    assert!(log.contains("in a cluster already"), "{log}");
+    assert!(log.contains("already in a cluster"), "{log}");
 }

@@ -57,7 +57,7 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     // For data that only servers have, the client names a server to query.
     let digest = two.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
-    assert!(text.contains("ask a server, such as s1 (127."), "{text}");
+    assert!(text.contains("to a server, such as s1 (127."), "{text}");
     let both = [one.ip, two.ip];
     cluster.wait_for_addresses("web", &both).await;
     wait_for_web(&[&one, &two], &both).await;

@@ -79,7 +79,7 @@ async fn status_reports_the_quorum_and_works_without_a_leader() {
             let (code, text) = status(agent).await;
             let quorum = "1 of 3 alive, quorum is 2, no leader; not alive: s2, s3";
             code == 3
-                && text.starts_with("No leader: writes fail, DNS goes on\n")
+                && text.starts_with("No leader: writes fail, DNS still works\n")
                 && text.contains(quorum)
                 && text.contains("Nodes:      2 of 4 up")
                 && !text.contains("3 of 3")

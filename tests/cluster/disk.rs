@@ -130,7 +130,7 @@ async fn run_full_disk_scenario(victim: Victim) {
     wait_until(async || server.extended_errors("steady").await == [3]).await;
     let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
     let text = rejected.unwrap_err().to_string();
-    assert!(text.contains("no room for writes on the disk"), "{text}");
+    assert!(text.contains("the disk of this server is full"), "{text}");
     let server = &mut cluster.servers[full];
     if victim == Victim::KilledFollower {
         server.kill();
@@ -267,7 +267,7 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     .await;
     let rejected = server.register("refused", target).await.unwrap_err();
     let text = rejected.to_string();
-    assert!(text.contains("no room for writes on the disk"), "{text}");
+    assert!(text.contains("the disk of this server is full"), "{text}");
     assert_eq!(server.addresses("before").await, [target.to_string()]);
     disk.free_space();
     wait_until(async || server.register("after", target).await.is_ok()).await;
@@ -374,7 +374,7 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
         let recovered = restart_and_repair(&mut cluster, target).await;
         assert!(
             damage != "flipped" || !recovered,
-            "a flipped bit is noticed"
+            "a flipped bit is detected"
         );
     }
     load.wait_for_progress(&[0, 1, 2]).await;

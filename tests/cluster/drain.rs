@@ -26,7 +26,7 @@ async fn no_server_returns_an_instance_once_drain_has_completed() {
 
         let drained = drain(agent, &["-wait=30s"]).await;
 
-        drained.assert_output(0, "Drained service: web (3 of 3 servers confirm)\n", "");
+        drained.assert_output(0, "Drained service: web (3 of 3 servers confirmed)\n", "");
         for server in cluster.running() {
             assert_eq!(server.addresses("web").await, [""; 0]);
         }
@@ -46,7 +46,7 @@ async fn a_server_that_lags_is_named_and_catches_up() {
     lagging.signal(Signal::SIGCONT);
 
     let text = format!(
-        "The agent has the change of service web and passes it on, but no confirmation came within 2s \
+        "The agent applied the change to service web and keeps syncing it, but no confirmation arrived within 2s \
          from {}:8300.\n",
         lagging.ip
     );

@@ -40,7 +40,7 @@ async fn first_index(server: &Server, query: &str) -> u64 {
         found.is_some()
     })
     .await;
-    found.expect("it was waited for")
+    found.expect("`wait_until` saw a successful read")
 }
 
 #[tokio::test]
@@ -98,7 +98,11 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     let voters = cluster.servers[0].voters().await;
     let mut before = Vec::new();
     for server in &cluster.servers {
-        before.push(index(server, "?stale").await.expect("it runs"));
+        before.push(
+            index(server, "?stale")
+                .await
+                .expect("the server is running"),
+        );
     }
     let observed = index(&cluster.servers[0], "").await;
     cluster.servers.iter_mut().for_each(Server::kill);

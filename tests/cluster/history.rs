@@ -73,7 +73,7 @@ async fn execute(
             (500, text) if text.starts_with("write may have been stored") => {
                 OperationOutcome::Unknown
             }
-            (status, text) => panic!("{operation:?} is answered with {status}: {text}"),
+            (status, text) => panic!("{operation:?} got status {status}: {text}"),
         },
         Err(_) => OperationOutcome::Unknown,
     }
@@ -178,7 +178,7 @@ impl Faults {
 /// Reads a number from an environment variable.
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().expect("it is a number"))
+    Some(text.parse().expect("the variable is a number"))
 }
 
 /// Runs clients against all servers while injecting faults for `length`.

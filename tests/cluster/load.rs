@@ -63,7 +63,7 @@ async fn cluster_survives_repeated_leader_kills() {
         downtimes[downtimes.len() / 2],
         downtimes[downtimes.len() - 1],
     );
-    eprintln!("{kills} leaders killed: a write again after {median:?} (median), {max:?} (most)");
+    eprintln!("{kills} leaders killed: writable again after {median:?} (median), {max:?} (max)");
 }
 
 #[tokio::test]

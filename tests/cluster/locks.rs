@@ -235,7 +235,7 @@ impl Locks {
             })
             .await;
             let round = round.take();
-            assert!(round.is_linearizable(), "no order explains {round:#?}");
+            assert!(round.is_linearizable(), "not linearizable: {round:#?}");
             for call in round.calls {
                 let word = |text: String| text.split('(').next().unwrap().to_owned();
                 let answer = call
@@ -247,7 +247,7 @@ impl Locks {
             }
         }
         eprintln!("locks: {counts:?}");
-        assert!(counts.contains_key("Acquire Done") && counts.contains_key("Acquire Refused"));
+        assert!(counts.contains_key("Acquire Done") && counts.contains_key("Acquire Rejected"));
     }
 }
 
@@ -319,7 +319,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
         (_, Ok((500, text))) if text.starts_with("invalid session") => Some(Outcome::NoSession),
         (_, Ok((500, text))) if text == "No cluster leader" => return None,
         (_, Ok((500, _)) | Err(_)) => None,
-        (_, Ok(other)) => panic!("{request:?} is answered with {other:?}"),
+        (_, Ok(other)) => panic!("{request:?} got the response {other:?}"),
     };
     round.calls.push(Call {
         request,

@@ -35,7 +35,10 @@ async fn rebuilt_server_replaces_its_old_identity() {
     cluster.servers[2].put(path, &own).await.unwrap();
     let ip = cluster.servers[2].ip;
     cluster.wait_for_addresses("old", &[ip]).await;
-    let mut lost = cluster.servers.pop().expect("there are three");
+    let mut lost = cluster
+        .servers
+        .pop()
+        .expect("the cluster has three servers");
     lost.kill();
     // The same name and address, with an empty disk.
     cluster.add(3, &["-bootstrap-expect=3"]);
@@ -136,9 +139,9 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     // The third one is lost.
     cluster.servers.pop();
     let kept = recover(&cluster.servers[0], &[&first]);
-    assert!(kept.contains("s1 goes on alone"), "{kept}");
+    assert!(kept.contains("s1 will continue alone"), "{kept}");
     let enters = recover(&cluster.servers[1], &[&first]);
-    assert!(enters.contains("enters the cluster of"), "{enters}");
+    assert!(enters.contains("will join the cluster of"), "{enters}");
     for server in &mut cluster.servers {
         server.start();
     }
@@ -252,7 +255,7 @@ async fn leaving_learner_does_not_log_a_missing_leader() {
     spare.put("/v1/agent/leave", &Value::Null).await.unwrap();
     spare.wait_for_exit().await;
     let log = spare.log();
-    assert!(!log.contains("no server leads"), "{log}");
+    assert!(!log.contains("no leader in term"), "{log}");
 }
 
 #[tokio::test]

@@ -121,7 +121,7 @@ async fn leader_partitioned_only_from_gossip_fails_no_node() {
         members.filter(|member| member["Status"] == status).count()
     };
     wait_until(async || statuses(4).await == 2).await;
-    wait_until(async || cut.log().contains("hears none of the LAN pool")).await;
+    wait_until(async || cut.log().contains("hears no member of the LAN pool")).await;
     // It is still the leader, and its writes have not removed the others from DNS.
     cut.register("later", WEB).await.unwrap();
     cluster.wait_for_addresses("later", &[WEB]).await;

@@ -150,7 +150,9 @@ fn with_fault<T>(
         };
         match early {
             Some(answers) => answers,
-            None => timeout(MAX_LAG, queries).await.expect("the queries end"),
+            None => timeout(MAX_LAG, queries)
+                .await
+                .expect("the queries return after the fault"),
         }
     }
 }

@@ -85,7 +85,9 @@ async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_ind
     let path = |number| format!("/v1/health/service/s{number}?cached");
     let ahead = format!("{}&index=999999", path(0));
     let answered = tokio::time::timeout(Duration::from_secs(15), read(&client, &ahead));
-    answered.await.expect("it waits only for a second");
+    answered
+        .await
+        .expect("the query returns after about a second");
 
     for number in 0..500 {
         read(&client, &path(number)).await;

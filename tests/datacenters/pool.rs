@@ -101,13 +101,14 @@ async fn without_tls_keyring_operations_skip_remote_datacenters() {
         .await;
     let text = installed.unwrap_err().to_string();
     assert!(
-        text.contains("dc2 (LAN) error: not asked") && text.contains("is made in: WAN, dc1 (LAN)"),
+        text.contains("dc2 (LAN) error: not queried")
+            && text.contains("is made in: WAN, dc1 (LAN)"),
         "{text}"
     );
     let listed = pools(&dc2.servers[0]).await;
     assert_eq!(listed[..2], ["WAN: 2", "dc2: 1"]);
     assert!(
-        listed[2].starts_with("dc1: not asked, since keys travel only over TLS"),
+        listed[2].starts_with("dc1: not queried, because keys are sent only over TLS"),
         "{listed:?}"
     );
 }

@@ -84,7 +84,7 @@ async fn a_failing_instance_leaves_the_answer_and_comes_back() {
     assert_eq!(
         answer.ports(),
         [8001, 8002, 8003],
-        "a warning is no failure"
+        "a warning instance is still returned"
     );
     agent
         .put("/v1/agent/maintenance?enable=true", Value::Null)
@@ -372,7 +372,10 @@ mod rfc6891 {
             .await;
         assert_eq!(answer.ports().len(), 3);
         assert!(answer.bytes <= 512 && answer.message.edns.is_none());
-        assert!(!answer.message.metadata.truncation, "as HAProxy needs it");
+        assert!(
+            !answer.message.metadata.truncation,
+            "HAProxy needs the TC bit unset"
+        );
         agent.stop().await;
     }
 }
@@ -489,7 +492,7 @@ async fn port_conflict_error_names_the_address() {
     let port = first.dns().port();
     let second = TestAgent::try_with_config(&format!("{{\"ports\": {{\"dns\": {port}}}}}")).await;
     let Err(error) = second else {
-        panic!("two agents on one port")
+        panic!("a second agent started on the same port")
     };
     let text = error.to_string();
     assert!(matches!(error, StartError::Dns(_)), "{text}");

@@ -65,7 +65,7 @@ async fn assert_dig_output(cases: &[(&str, &[&str])]) {
             .contains("WARNING");
         assert!(
             !complains,
-            "dig {arguments} complains:
+            "dig {arguments} prints a warning:
 {output}"
         );
     }

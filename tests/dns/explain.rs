@@ -255,10 +255,10 @@ mod reasons {
                     (RFC 2181 section 10.1)";
         let (included, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, ["four"]);
-        assert_eq!(excluded, ["address is IPv6 but A was asked", host]);
+        assert_eq!(excluded, ["address is IPv6 but A was queried", host]);
         let (included, excluded) = fixture.instances("web.service.consul AAAA").await;
         assert_eq!(included, ["six"]);
-        assert_eq!(excluded, ["address is IPv4 but AAAA was asked", host]);
+        assert_eq!(excluded, ["address is IPv4 but AAAA was queried", host]);
         let (included, _) = fixture.instances("web.service.consul ANY").await;
         assert_eq!(included, ["four", "six"]);
         let (included, _) = fixture.instances("web.service.consul SRV").await;
@@ -304,7 +304,9 @@ mod reasons {
         let (_, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(
             excluded,
-            [format!("not encodable: address {long:?} is no host name")]
+            [format!(
+                "not encodable: address {long:?} is not a valid host name"
+            )]
         );
     }
 }
@@ -326,7 +328,7 @@ mod limits {
             limits(&explanation),
             [
                 Some("97 of 100: dns_config.udp_answer_limit is 3"),
-                Some("26 of 100: the message may have 1232 bytes"),
+                Some("26 of 100: the message is limited to 1232 bytes"),
                 None,
             ]
         );
@@ -508,7 +510,7 @@ www.example A | static zone | SERVFAIL | zone example.
             .set_last_contact(Duration::from_secs(60));
         let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(explanation.notes.len(), 1);
-        assert!(explanation.notes[0].starts_with("the leader was last heard of 60"));
+        assert!(explanation.notes[0].starts_with("the leader was last heard from 60"));
         assert_eq!(explanation.answers[1].errors, ["3"]);
     }
 
@@ -630,7 +632,7 @@ async fn invalid_query_is_rejected_with_its_value() {
         ),
         (
             "name=a&type=NOPE",
-            "query parameter type \"NOPE\" is no record type, one like A, AAAA, SRV, TXT or ANY is \
+            "query parameter type \"NOPE\" is not a record type, one like A, AAAA, SRV, TXT or ANY is \
              needed, or TYPE and a number",
         ),
         ("name=a&dc=dc9", "No path to datacenter"),
@@ -731,7 +733,7 @@ Instances: 6 registered, 1 in the answer
 In   Node  ID     Address         Port  Why
 no   a     web-1  10.0.0.1        80    critical: check http (as of index N)
 yes  b     web-2  10.0.0.2        80    10.0.0.2, warning: check http (as of index N)
-no   c     web-3  2001:db8::3     80    address is IPv6 but A was asked
+no   c     web-3  2001:db8::3     80    address is IPv6 but A was queried
 no   d     web-4  db.example.net  80    tag: no v1, it has no tags
 no   e     web-5  10.0.0.2        80    tag: no v1 among v2
 no   f     web-6  10.0.0.6        80    tag: no v1 among v2
@@ -776,11 +778,11 @@ async fn the_command_prints_json_and_errors() {
     for (arguments, expected) in [
         (
             &[][..],
-            "A name is needed, as in: herald explain web.service.consul SRV\n",
+            "A name is required, for example: herald explain web.service.consul SRV\n",
         ),
         (
             &["a", "A", "B"],
-            "Only a name and a type are allowed, 3 were given\n",
+            "Expected a name and an optional type, got 3 arguments\n",
         ),
         (
             &["-format=xml", "a"],

@@ -175,7 +175,7 @@ async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
         200
     );
     let cached = metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await;
-    assert_eq!(cached, 0, "long answers would fill the memory");
+    assert_eq!(cached, 0, "long responses are not cached");
     agent.stop().await;
     upstream.stop().await;
 }

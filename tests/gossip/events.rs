@@ -7,7 +7,7 @@ use super::Node;
 async fn next_event(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) -> UserEvent {
     let limit = std::time::Duration::from_secs(10);
     let event = tokio::time::timeout(limit, events.recv()).await;
-    event.expect("the event comes within 10 s").unwrap()
+    event.expect("the event arrives within 10 s").unwrap()
 }
 
 #[tokio::test]
@@ -52,7 +52,10 @@ async fn events_reach_all_members_in_both_directions_once() {
             .is_err()
     );
     for subscriber in &mut subscribers {
-        assert!(subscriber.try_recv().is_err(), "each event comes once");
+        assert!(
+            subscriber.try_recv().is_err(),
+            "each event is delivered once"
+        );
     }
     for node in nodes {
         node.kill().await;

@@ -260,7 +260,7 @@ async fn busy_join_target_is_retried_after_about_a_second() {
     let both = async { tokio::join!(joining, close_connections) };
     let (failed, ()) = tokio::time::timeout(TIMEOUT, both)
         .await
-        .expect("within the limit");
+        .expect("the join is retried long before the interval");
     let failed = failed.unwrap_err().failed;
     assert!(
         matches!(failed[..], [(_, JoinFailure::Closed(_))]),
@@ -339,7 +339,7 @@ async fn port_in_use_is_reported() {
     let node = setup("a", 60).start();
     let mut second = setup("b", 60);
     second.config.bind = node.address();
-    let error = second.try_start().err().expect("the port is taken");
+    let error = second.try_start().err().expect("the port is in use");
     let address = node.address();
     let text = format!("cannot listen on {address} for gossip: Address already in use");
     assert!(error.to_string().starts_with(&text), "{error}");

@@ -157,7 +157,7 @@ impl Node {
 
 /// Joins all `nodes` through the first, and waits until they all see each other.
 pub(crate) async fn connect(nodes: &[Node]) {
-    let (first, others) = nodes.split_first().expect("there are nodes");
+    let (first, others) = nodes.split_first().expect("the list of nodes is not empty");
     for node in others {
         node.join(first).await;
     }

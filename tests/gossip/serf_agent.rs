@@ -76,7 +76,7 @@ impl SerfAgent {
             commands,
             directory,
         };
-        wait_for("serf answers", async || {
+        wait_for("serf responds", async || {
             agent.run("info", &[]).await.status.success()
         })
         .await;
@@ -158,7 +158,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
         .fire_event("from-herald", b"1", false)
         .await
         .unwrap();
-    wait_for("serf hears the event", async || {
+    wait_for("serf receives the event", async || {
         serf.events() == "from-herald 1\n"
     })
     .await;
@@ -166,7 +166,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     serf.run_ok("event", &["-coalesce=false", "from-serf", "2"])
         .await;
     let event = tokio::time::timeout(SERF_TIMEOUT, events.recv()).await;
-    let event = event.expect("the event comes in time").unwrap();
+    let event = event.expect("the event arrives in time").unwrap();
     assert_eq!((&*event.name, &*event.payload), ("from-serf", &b"2"[..]));
     // A query that all members acknowledge.
     let reached = serf.run_ok("reachability", &[]).await;
@@ -247,7 +247,10 @@ async fn force_leave_works_from_either_side() {
     let second = SerfAgent::start("t", 167, &[&format!("-join={}", serf.address())]).await;
     node.wait_for_status("t", Alive).await;
     second.kill();
-    wait_for("it has failed", async || node.status_of("t") == Failed).await;
+    wait_for("the member is marked failed", async || {
+        node.status_of("t") == Failed
+    })
+    .await;
     serf.wait_for_status("t", "failed").await;
     node.pool.force_leave("t", false).await.unwrap();
     serf.wait_for_status("t", "left").await;
@@ -256,9 +259,15 @@ async fn force_leave_works_from_either_side() {
     serf.wait_for_status("u", "alive").await;
     third.kill().await;
     serf.wait_for_status("u", "failed").await;
-    wait_for("it has failed", async || node.status_of("u") == Failed).await;
+    wait_for("the member is marked failed", async || {
+        node.status_of("u") == Failed
+    })
+    .await;
     serf.run_ok("force-leave", &["u"]).await;
-    wait_for("it has left", async || node.status_of("u") == Left).await;
+    wait_for("the member is marked left", async || {
+        node.status_of("u") == Left
+    })
+    .await;
     node.kill().await;
     serf.kill();
 }

@@ -159,7 +159,7 @@ async fn status_changes_only_after_consecutive_results() {
     wait_for_check(&agent, "service:web", "passing").await;
     assert!(
         requests.load(Ordering::Relaxed) >= 2,
-        "one good result is not enough"
+        "one passing result is not enough"
     );
     up.store(false, Ordering::Relaxed);
     let before = requests.load(Ordering::Relaxed);
@@ -312,9 +312,9 @@ async fn deregistering_a_running_check_closes_its_connection() {
     let peer = Peer::start(None, move |mut stream| {
         let seen = seen.clone();
         async move {
-            let _ = seen.send("asked").await;
+            let _ = seen.send("connected").await;
             while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
-            let _ = seen.send("left").await;
+            let _ = seen.send("closed").await;
         }
     })
     .await;
@@ -326,8 +326,8 @@ async fn deregistering_a_running_check_closes_its_connection() {
         let limit = Duration::from_secs(20);
         tokio::time::timeout(limit, events.recv()).await.unwrap()
     };
-    assert_eq!(next(&mut events).await, Some("asked"));
+    assert_eq!(next(&mut events).await, Some("connected"));
     agent.put("/v1/agent/check/deregister/c", Value::Null).await;
-    assert_eq!(next(&mut events).await, Some("left"));
+    assert_eq!(next(&mut events).await, Some("closed"));
     agent.stop().await;
 }

@@ -96,7 +96,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
 
 #[tokio::test]
 async fn redirects_are_followed_on_the_same_host_and_port_only() {
-    let other = Peer::http(None, |_| http_response("200 OK", "should not be asked")).await;
+    let other = Peer::http(None, |_| http_response("200 OK", "should not be requested")).await;
     let elsewhere = format!("http://{}/", other.address);
     let peer = Peer::http(None, move |request| {
         match request.split(' ').nth(1).unwrap_or_default() {

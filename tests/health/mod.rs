@@ -20,7 +20,7 @@ struct NoProbe;
 
 impl AliasResolver for NoProbe {
     async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
-        Err("nothing is followed here".to_owned())
+        Err("aliases are not resolved in this test".to_owned())
     }
 }
 

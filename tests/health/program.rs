@@ -168,7 +168,7 @@ async fn cancelled_run_kills_its_script() {
     let check = shell(&format!("echo $$ >{}; sleep 1000; true", file.display()));
     let ids = tokio::select! {
         ids = wait_for_pids(&file, 1) => ids,
-        report = run(check) => panic!("ended by itself: {report:?}"),
+        report = run(check) => panic!("the script exited before it was cancelled: {report:?}"),
     };
     wait_for_exit(&ids).await;
 }

@@ -77,8 +77,7 @@ mod services {
         assert_eq!(entry["Services"]["consul"]["Meta"]["raft_version"], "3");
         assert_eq!(node.get("/v1/agent/services").await.text(), "{}");
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
-        let text =
-            r#"service id "consul" is kept by the servers themselves and cannot be registered"#;
+        let text = r#"service id "consul" is managed by the servers and cannot be registered"#;
         assert_rejected(
             &node,
             "/v1/agent/service/register",
@@ -500,7 +499,7 @@ mod agent_info {
         let wan = node.get("/v1/agent/members?wan=1").await.json();
         assert_eq!(wan[0]["Name"], "n1.dc1");
         let reply = node.get("/v1/agent/members?segment=red").await;
-        let text = "Network segments are not supported: there is none with the name \"red\"";
+        let text = "Network segments are not supported: no segment is named \"red\"";
         assert_eq!((reply.status, reply.text().as_str()), (400, text));
     }
 

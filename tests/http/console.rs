@@ -211,8 +211,8 @@ async fn status_prints_what_is_down_and_why() {
     let expected = "\
 db is down
 
-Servers:    1 of 1 alive, quorum is 1, LEADER leads
-Services:   1 down, 1 degraded, 4 in all
+Servers:    1 of 1 alive, quorum is 1, leader is LEADER
+Services:   1 down, 1 degraded, 4 total
 Instances:  4 of 7 up
 Nodes:      3 of 4 up
 
@@ -284,7 +284,7 @@ TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  c
         .await
         .assert_output(0, "[]\n", "");
     let cut = run_cli(&agent, "history -limit=1").await;
-    assert_eq!(cut.err, "These are the newest 1; -limit shows more.\n");
+    assert_eq!(cut.err, "Showing the newest 1; raise -limit to see more.\n");
 }
 
 #[tokio::test]

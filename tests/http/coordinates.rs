@@ -110,7 +110,7 @@ mod coordinate {
                 400,
                 "Request decode failed: unexpected EOF",
             ),
-            (r#"{"Node":"a"}"#, 400, "field Coord: it is missing"),
+            (r#"{"Node":"a"}"#, 400, "field Coord is missing"),
         ] {
             let reply = put(api.address, "/v1/coordinate/update", body).await;
             assert_eq!((reply.status, reply.text().as_str()), (status, text));

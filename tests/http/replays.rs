@@ -23,7 +23,7 @@ fn watch(address: SocketAddr, path: String) -> BlockingQuery {
 
 async fn await_wakeup(waiting: BlockingQuery) -> Reply {
     let answer = tokio::time::timeout(Duration::from_secs(30), waiting).await;
-    answer.expect("a change wakes the read").unwrap()
+    answer.expect("a change wakes the blocking query").unwrap()
 }
 
 fn web(id: &str, tags: &[&str]) -> Value {
@@ -33,7 +33,10 @@ fn web(id: &str, tags: &[&str]) -> Value {
 
 fn ids(reply: &Reply) -> Vec<String> {
     let rows = reply.json();
-    let rows = rows.as_array().expect("a list").iter();
+    let rows = rows
+        .as_array()
+        .expect("the response is a JSON array")
+        .iter();
     let id = |row: &Value| row["Service"]["ID"].as_str().unwrap().to_owned();
     rows.map(id).collect()
 }

@@ -165,7 +165,7 @@ impl HttpAgent {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        waited.await.expect("the agent answers within 30 s");
+        waited.await.expect("the agent responds within 30 s");
     }
 
     /// Returns the address of the HTTP API.
@@ -192,7 +192,7 @@ impl HttpAgent {
         let server = (self.address, 8600).into();
         let question = question.with_edns(1232);
         let answer = send_query(server, Transport::Udp, &question, Duration::from_secs(10)).await;
-        answer.expect("every question is answered")
+        answer.expect("the agent responds to the query")
     }
 
     /// Runs a command of the agent's own binary against it.
@@ -221,7 +221,7 @@ impl HttpAgent {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
-        waited.await.expect("it leads within 30 s");
+        waited.await.expect("a leader is elected within 30 s");
     }
 }
 
@@ -294,7 +294,7 @@ impl SerfAgent {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        waited.await.expect("the agent answers within 30 s");
+        waited.await.expect("the agent responds within 30 s");
     }
 
     /// Runs a serf command against the agent. The second list holds arguments that need not be

@@ -36,7 +36,7 @@ async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
         found.is_some()
     })
     .await;
-    found.expect("it was waited for")
+    found.expect("`wait_until` saw a leader")
 }
 
 /// Returns the names of the services on node `c` in an agent's catalog.

@@ -138,7 +138,7 @@ async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
         assert_eq!(rejected.code, 1, "{}", rejected.out);
         assert!(
             rejected.err.contains("'s'"),
-            "the member is named: {}",
+            "the error names the member: {}",
             rejected.err
         );
     }

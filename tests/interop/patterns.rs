@@ -68,7 +68,7 @@ fn generated_expressions_behave_as_in_go() {
     let by_go: Vec<Option<Vec<Vec<String>>>> = serde_json::from_slice(&output.stdout).unwrap();
     assert!(
         by_go.iter().flatten().count() > expressions.len() / 4,
-        "too few are valid"
+        "too few of the generated expressions are valid"
     );
 
     let differences = expressions

@@ -68,7 +68,7 @@ impl Fixture {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
-        waited.await.expect("it leads within 30 s");
+        waited.await.expect("a leader is elected within 30 s");
     }
 
     async fn register(&self, id: &str) {
@@ -83,7 +83,7 @@ impl Fixture {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
-        waited.await.expect("it is registered within 30 s");
+        waited.await.expect("the service is registered within 30 s");
     }
 
     /// Returns the index and the number of instances of `web`.

@@ -120,7 +120,7 @@ async fn transaction_limits_are_enforced() {
         (&value(524_288), "200"),
         (
             &reads,
-            "500 the transaction has succeeded, but its results cannot be given",
+            "500 the transaction has succeeded, but its results cannot be returned",
         ),
         (
             &sets(129),
@@ -154,5 +154,5 @@ async fn catalog_entries_count_towards_the_result_limit() {
         200
     );
     let reply = transact(api.address, &vec![check_op("get"); 128]).await;
-    assert!(reply.status == 500 && reply.text().contains("its results cannot be given"));
+    assert!(reply.status == 500 && reply.text().contains("its results cannot be returned"));
 }

@@ -110,9 +110,9 @@ impl TestAgent {
         })
         .expect("the configuration is valid");
         let agent = Agent::start(&config).await?;
-        let address = agent.http_addresses().first().expect("HTTP is on");
+        let address = agent.http_addresses().first().expect("HTTP is enabled");
         let address = address.to_string().parse();
-        let address = address.expect("the client takes every address");
+        let address = address.expect("the listen address parses");
         Ok(Self {
             http: HttpClient::new(address, None, TIMEOUT),
             agent,
@@ -126,12 +126,16 @@ impl TestAgent {
 
     /// Returns the address of the HTTP API.
     pub(crate) fn http_address(&self) -> SocketAddr {
-        *self.agent.http_addresses().first().expect("HTTP is on")
+        *self
+            .agent
+            .http_addresses()
+            .first()
+            .expect("HTTP is enabled")
     }
 
     /// Returns the first DNS listen address.
     pub(crate) fn dns(&self) -> SocketAddr {
-        *self.agent.dns_addresses().first().expect("DNS is on")
+        *self.agent.dns_addresses().first().expect("DNS is enabled")
     }
 
     /// Returns the LAN gossip address.
@@ -151,18 +155,18 @@ impl TestAgent {
             .membership()
             .lan
             .fire_event("consul:new-leader", b"n1", false);
-        fired.await.expect("the event is short");
+        fired.await.expect("the event is within the size limit");
     }
 
     /// Returns the WAN gossip address.
     pub(crate) fn wan(&self) -> SocketAddr {
         let wan = self.agent.membership().wan.as_ref();
-        wan.expect("it is a server").address()
+        wan.expect("the agent is a server").address()
     }
 
     /// Returns the address of the agent RPC.
     pub(crate) fn rpc(&self) -> SocketAddr {
-        self.agent.rpc_address().expect("it is a server")
+        self.agent.rpc_address().expect("the agent is a server")
     }
 
     /// Sends the query `NAME TYPE` over UDP with an EDNS size of 1232 bytes.
@@ -175,7 +179,7 @@ impl TestAgent {
     /// Sends an arbitrary query over `transport`.
     pub(crate) async fn query_over(&self, transport: Transport, question: Question) -> Answer {
         let answer = send_query(self.dns(), transport, &question, TIMEOUT).await;
-        answer.expect("every accepted question is answered")
+        answer.expect("the agent responds to the query")
     }
 
     /// Sends a request that must succeed.

@@ -99,7 +99,8 @@ impl Server {
         assert!(self.process.is_none(), "{} is already running", self.name);
         let program = path(&self.program).to_owned();
         let mut words = self.wrapper.iter().chain([&program]);
-        let mut command = herald_testkit::command(words.next().expect("there is the program"));
+        let mut command =
+            herald_testkit::command(words.next().expect("the command line is not empty"));
         command
             .args(words)
             .args(&self.arguments)
@@ -217,7 +218,7 @@ impl Server {
     pub(crate) fn http(&self) -> HttpClient {
         self.assert_alive();
         let address = SocketAddr::from((self.client, 8500)).to_string().parse();
-        HttpClient::new(address.expect("it is an address"), None, HTTP_TIMEOUT)
+        HttpClient::new(address.expect("the address parses"), None, HTTP_TIMEOUT)
     }
 
     /// Sends a GET request that may fail.
@@ -446,7 +447,7 @@ impl TestCluster {
             found.is_some()
         })
         .await;
-        found.expect("it was waited for")
+        found.expect("`wait_until` saw a leader")
     }
 
     async fn agreed_leader(&self) -> Option<usize> {
@@ -498,7 +499,7 @@ impl TestCluster {
             same.is_some()
         })
         .await;
-        same.expect("it was waited for")
+        same.expect("`wait_until` saw equal digests")
     }
 
     /// Waits until every running server knows exactly these voters.

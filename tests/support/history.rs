@@ -43,7 +43,7 @@ impl Operation {
     /// Returns the value that this operation writes, or `None` for a read.
     #[expect(
         clippy::option_option,
-        reason = "whether it changes the key, and whether that has a port then"
+        reason = "the outer option is whether it writes, the inner one the value written"
     )]
     fn written_value(self) -> Option<Option<u16>> {
         match self {
@@ -122,7 +122,8 @@ impl History {
 
     /// Picks a random operation. No port is registered twice.
     fn random_operation(&self, random: &mut StdRng) -> Operation {
-        let port = u16::try_from(self.events().len() + 1).expect("keys are retired before");
+        let port = u16::try_from(self.events().len() + 1)
+            .expect("a key is retired long before ports run out");
         match random.random_range(0..10) {
             0..3 => Operation::Register(port),
             3 => Operation::Deregister,
@@ -346,7 +347,7 @@ impl Keys {
         if all.last().is_none_or(|last| last.is_full()) {
             all.push(Arc::default());
         }
-        let last = all.last().expect("there is one now");
+        let last = all.last().expect("the list is not empty");
         (format!("{}-{}", self.name, all.len() - 1), Arc::clone(last))
     }
 }

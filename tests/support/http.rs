@@ -47,7 +47,7 @@ impl Reply {
     /// `X-Consul-Index`.
     pub(crate) fn index(&self) -> u64 {
         self.header("X-Consul-Index")
-            .expect("answer has an index")
+            .expect("the response has an index")
             .parse()
             .unwrap()
     }

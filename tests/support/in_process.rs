@@ -48,7 +48,7 @@ impl Control for TestControl {
         Arc::new(serde_json::Value::Null)
     }
     fn reload(&self) -> ReloadFuture {
-        let reason = "these parts have no configuration".to_owned();
+        let reason = "the in-process API has no configuration".to_owned();
         Box::pin(std::future::ready(Err(ReloadError { reason })))
     }
     fn leave(&self) -> LeaveFuture {
@@ -57,7 +57,8 @@ impl Control for TestControl {
             let fail = |reason: &str| LeaveError {
                 reason: reason.to_owned(),
             };
-            let membership = membership.ok_or_else(|| fail("these parts are in no pool"))?;
+            let membership =
+                membership.ok_or_else(|| fail("the in-process API is not in a gossip pool"))?;
             let left = membership.lan.leave().await;
             left.map_err(|error| fail(&error.to_string()))
         })

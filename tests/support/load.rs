@@ -196,7 +196,7 @@ impl Target {
 
     fn http(&self) -> HttpClient {
         let address = SocketAddr::from((self.client, 8500)).to_string().parse();
-        HttpClient::new(address.expect("it is an address"), None, HTTP_TIMEOUT)
+        HttpClient::new(address.expect("the address parses"), None, HTTP_TIMEOUT)
     }
 
     async fn query(&self, service: &str) -> Result<Answer, DnsQueryError> {

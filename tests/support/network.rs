@@ -43,7 +43,7 @@ impl Network {
         };
         network
             .create_namespaces(machines)
-            .expect("namespaces can be made");
+            .expect("the network namespaces are created");
         network
     }
 
@@ -226,7 +226,7 @@ fn nft(machine: &str, words: &[&str]) -> Result<(), String> {
 
 /// Runs a short-lived system command.
 pub(crate) fn run(words: &[&str]) -> Result<(), String> {
-    let (program, arguments) = words.split_first().expect("there is a program");
+    let (program, arguments) = words.split_first().expect("the command line is not empty");
     let output = herald_testkit::command(program).args(arguments).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {

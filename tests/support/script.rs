@@ -44,7 +44,7 @@ impl ScriptedServer {
     pub(crate) async fn request(&mut self) -> String {
         let request = tokio::time::timeout(super::agent::TIMEOUT, self.requests.recv()).await;
         request
-            .expect("a request comes in time")
+            .expect("a request arrives in time")
             .expect("the server is still running")
     }
 }

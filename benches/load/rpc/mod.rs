@@ -170,7 +170,7 @@ impl Watchers<'_> {
                         index = session
                             .health(&format!("watched-{service}"), index, 1)
                             .await?;
-                        let mut responses = responses.lock().expect("no holder panics");
+                        let mut responses = responses.lock().expect("the lock is never poisoned");
                         responses.push((service, monotonic()));
                     }
                 });
@@ -211,7 +211,7 @@ impl Watchers<'_> {
 
     /// Waits for `count` responses and then for stragglers, and returns all of them.
     async fn take_responses(&mut self, count: usize) -> Result<Vec<(usize, Instant)>> {
-        let responses = || self.responses.lock().expect("no holder panics");
+        let responses = || self.responses.lock().expect("the lock is never poisoned");
         let arrived = async {
             let has_enough = async || {
                 let arrived = responses().len();

@@ -113,7 +113,7 @@ impl Replica<'_> {
                 // Not applied yet: block until the node's checks change again.
                 Ok((_, index)) => context.index = Some(index),
                 Err(error) => {
-                    tracing::debug!("{} does not confirm check {id}: {error}", self.address());
+                    tracing::debug!("{} failed to confirm check {id}: {error}", self.address());
                     sleep(RETRY_DELAY).await;
                 }
             }

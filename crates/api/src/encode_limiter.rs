@@ -115,7 +115,7 @@ mod tests {
             may_finish.recv().unwrap();
         };
         tokio::select! {
-            _ = limiter.run(encode) => unreachable!("it may not finish yet"),
+            _ = limiter.run(encode) => unreachable!("the encoder is still blocked"),
             started = has_started => started.unwrap(),
         }
         assert_eq!(limiter.permits.available_permits(), 0);

@@ -17,8 +17,8 @@ use super::wire::{
 use super::{Api, MethodError};
 
 /// Why a remote datacenter is skipped when TLS is not verified.
-const UNVERIFIED_TLS_MESSAGE: &str = "not asked, since keys travel only over TLS with verified certificates \
-    (verify_outgoing and verify_incoming): repeat the command on a server there";
+const UNVERIFIED_TLS_MESSAGE: &str = "not queried, because keys are sent only over TLS with verified certificates \
+    (verify_outgoing and verify_incoming): repeat the command on a server in that datacenter";
 
 /// Maximum number of members that relay each response.
 pub const MAX_RELAY_FACTOR: u8 = 5;
@@ -147,8 +147,9 @@ impl Server {
             // The WAN pool is shared and was already queried from here, so only the LAN result is
             // new.
             let lan = responses.into_iter().find(|response| !response.wan);
-            result
-                .fill_from_response(lan.ok_or(MethodError::invalid("its server queried no pool"))?);
+            result.fill_from_response(lan.ok_or(MethodError::invalid(
+                "its server returned no result for the LAN pool",
+            ))?);
             Ok(())
         };
         // Report the failure in this datacenter's result, so that the others are still returned.

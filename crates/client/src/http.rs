@@ -303,7 +303,7 @@ impl HttpClient {
         }
         if let Some(token) = &self.token {
             let value = HeaderValue::from_str(token)
-                .map_err(|_| "the token has characters that no header may have")?;
+                .map_err(|_| "the token contains characters that are not valid in a header")?;
             request = request.header("x-consul-token", value);
         }
         request

@@ -11,7 +11,7 @@
 //!
 //! `--smoke` makes a scenario small. Reported CPU times include the simulated network.
 
-#![expect(clippy::print_stdout, reason = "a bench shows a table")]
+#![expect(clippy::print_stdout, reason = "the simulator prints its results")]
 
 mod network;
 mod properties;
@@ -85,7 +85,7 @@ fn large(count: usize) -> Result<(), String> {
     let (start, minutes) = (clock::monotonic(), 2);
     let attrition = scenarios::attrition(3, count, minutes)?;
     println!(
-        "{count} members, 1 % vanish in each of {minutes} minutes: no survivor dead or marked unreachable"
+        "{count} members, 1 % fail in each of {minutes} minutes: no survivor dead or marked unreachable"
     );
     print_cost(
         count,
@@ -94,7 +94,7 @@ fn large(count: usize) -> Result<(), String> {
         start.elapsed(),
     );
     print_times("marked unreachable after", attrition.unreachable_after);
-    print_times("dead to all after", attrition.known_after);
+    print_times("declared dead by all after", attrition.known_after);
     Ok(())
 }
 
@@ -166,7 +166,7 @@ fn check_property((name, property): Property, seeds: std::ops::Range<u64>) -> bo
 fn storm(count: usize) -> Result<(), String> {
     let start = clock::monotonic();
     let (mut network, took) = scenarios::storm(1, count)?;
-    println!("\n{count} members join within 2 s: all know all after {took:?}");
+    println!("\n{count} members join within 2 s: converged after {took:?}");
     print_cost(count, took, network.traffic, start.elapsed());
     network.run_for(Duration::from_secs(60));
     idle_minute(&mut network)?;
@@ -183,7 +183,7 @@ fn idle_minute(network: &mut Network) -> Result<(), String> {
     let start = clock::monotonic();
     network.run_for(minute);
     let elapsed = start.elapsed();
-    println!("a quiet minute of {} members", network.len());
+    println!("an idle minute of {} members", network.len());
     print_cost(network.len(), minute, network.traffic, elapsed);
     network.check_converged()
 }
@@ -211,7 +211,7 @@ fn cost(count: usize) -> Result<(), String> {
     idle_minute(&mut network)?;
     let member = bytes / count;
     println!(
-        "memory: {member} bytes a member, {} for each node that it knows",
+        "memory: {member} bytes per member, {} per known node",
         member / count
     );
     Ok(())
@@ -223,7 +223,7 @@ fn print_cost(count: usize, time: Duration, traffic: Traffic, elapsed: Duration)
     let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();
     let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
     println!(
-        "  for each member and second: {:.1} packets, {:.1} messages, {:.0} bytes; {:.2} streams, \
+        "  per member and second: {:.1} packets, {:.1} messages, {:.0} bytes; {:.2} streams, \
          {:.0} bytes; {:.1} us of time",
         each(traffic.packets),
         each(traffic.messages),

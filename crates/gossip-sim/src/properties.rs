@@ -127,7 +127,7 @@ fn inject_fault(network: &mut Network) {
 /// the wait for a probe, which may just have been missed, the probe itself, an unconfirmed
 /// suspicion, and dissemination.
 pub(crate) fn detection_bound(config: &SwimConfig, nodes: usize) -> Duration {
-    let others = u32::try_from(nodes - 1).expect("a small pool");
+    let others = u32::try_from(nodes - 1).expect("the pool size fits in a u32");
     let rounds = config.probe_interval * (2 * others);
     let dissemination = config.gossip_interval * (2 * config.retransmit_limit(nodes));
     rounds + config.probe_interval + SuspicionBounds::new(config, nodes).max + dissemination

@@ -62,7 +62,7 @@ pub(crate) struct Attrition {
 pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition, String> {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.enable_fast_probing();
-    let per_minute = u32::try_from(count / 100).expect("pools are smaller");
+    let per_minute = u32::try_from(count / 100).expect("the pool size fits in a u32");
     let mut deaths = Vec::new();
     while deaths.len() < (per_minute * minutes) as usize {
         let victim = network.random.random_range(SERVERS..count);

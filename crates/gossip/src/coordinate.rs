@@ -44,7 +44,7 @@ const ZERO_THRESHOLD: f64 = 1e-6;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SampleError {
     /// The peer's coordinate has an infinite or NaN component.
-    #[error("coordinate is not made of finite numbers")]
+    #[error("coordinate has a non-finite component")]
     Coordinate,
     /// The round trip took too long.
     #[error("round trip of {0:?} is longer than {MAX_ROUND_TRIP:?}")]

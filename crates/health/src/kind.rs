@@ -375,9 +375,7 @@ impl CheckSettings {
         };
         if self.interval < MIN_INTERVAL {
             let given = self.interval;
-            tracing::warn!(
-                "a check's interval of {given:?} is too short, it is raised to {MIN_INTERVAL:?}"
-            );
+            tracing::warn!("check interval {given:?} is too short, using {MIN_INTERVAL:?}");
         }
         Schedule {
             interval: self.interval.max(MIN_INTERVAL),

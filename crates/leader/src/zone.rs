@@ -131,10 +131,7 @@ impl<M: MemberSource> Publisher<M> {
         let published = self
             .reader
             .peek(|state| Some(state.zone.version()?.serial))?;
-        tracing::info!(
-            "the zone {} is republished with serial {published}",
-            config.domain
-        );
+        tracing::info!("republished zone {} with serial {published}", config.domain);
         seen.get_or_insert_default()
             .extend(serials.iter().map(|(address, _)| address));
         Some(())
@@ -153,7 +150,7 @@ impl<M: MemberSource> Publisher<M> {
             // Warn once, when the threshold is crossed.
             if *misses == MISSES_TOLERATED + 1 {
                 tracing::warn!(
-                    "the secondary {address} reports no serial for {} over TCP: it may not follow after a restore",
+                    "the secondary {address} reports no serial for {} over TCP: it may miss updates after a restore",
                     config.domain
                 );
             }

@@ -82,9 +82,12 @@ pub struct SyncConfig {
 impl Config {
     pub(super) fn validate(&self) -> Result<(), StartError> {
         for (what, count) in [
-            ("most runs of checks in flight", self.limits.max_runs),
             (
-                "most programs of checks in flight",
+                "the maximum number of concurrent check runs",
+                self.limits.max_runs,
+            ),
+            (
+                "the maximum number of concurrent script checks",
                 self.limits.max_programs,
             ),
         ] {
@@ -93,12 +96,9 @@ impl Config {
             }
         }
         for (what, duration) in [
-            (
-                "interval of comparisons with the catalog",
-                self.sync.interval,
-            ),
-            ("pause after a failed write", self.sync.min_backoff),
-            ("longest pause after failed writes", self.sync.max_backoff),
+            ("the full sync interval", self.sync.interval),
+            ("the minimum sync backoff", self.sync.min_backoff),
+            ("the maximum sync backoff", self.sync.max_backoff),
         ] {
             if duration.is_zero() {
                 return Err(StartError::Zero { what });

@@ -17,7 +17,7 @@ pub enum ChangeError<E> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PersistError {
     /// Writing to the disk failed.
-    #[error("not registered, since it cannot be kept: {reason}")]
+    #[error("not registered, since it cannot be persisted: {reason}")]
     Disk {
         /// The file and the system's error message.
         reason: String,
@@ -65,7 +65,7 @@ pub enum RegisterError {
         check: String,
     },
     /// The ID belongs to an entry that the servers manage.
-    #[error("{what} {id:?} is kept by the servers themselves and cannot be registered")]
+    #[error("{what} {id:?} is managed by the servers and cannot be registered")]
     Reserved {
         /// `service id` or `check id`.
         what: &'static str,

@@ -133,7 +133,7 @@ impl RunDispatcher {
 
 async fn acquire_permit(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     let permit = Arc::clone(semaphore).acquire_owned().await;
-    permit.expect("nobody closes the semaphore")
+    permit.expect("the semaphore is never closed")
 }
 
 /// Reports the result of a run to the core when dropped, however the run ended.

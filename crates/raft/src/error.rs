@@ -49,13 +49,13 @@ pub enum FreshnessError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ProposeError {
     /// The queue is full. Nothing changed; safe to retry after a delay.
-    #[error("too many writes are waiting, at most {limit} may")]
+    #[error("too many writes are waiting (limit {limit})")]
     Busy {
         /// The maximum number of queued commands.
         limit: usize,
     },
     /// Not applied in time, but may still be applied. Registrations are safe to repeat.
-    #[error("write may have been stored, but has no outcome (waited at most {limit:?})")]
+    #[error("write may have been stored, but its outcome is unknown (waited at most {limit:?})")]
     Deadline {
         /// The timeout.
         limit: Duration,
@@ -65,7 +65,7 @@ pub enum ProposeError {
     #[error("No cluster leader")]
     NoLeader,
     /// The command is too large for one log entry. Nothing changed, and a retry would fail again.
-    #[error("write has {bytes} bytes, at most {limit} are taken at once")]
+    #[error("write has {bytes} bytes, but the limit is {limit}")]
     TooLarge {
         /// The encoded size of the command, in bytes.
         bytes: usize,
@@ -75,12 +75,12 @@ pub enum ProposeError {
     /// This server's disk is full, so it can neither store entries nor follow a leader. Nothing
     /// changed; safe to retry immediately on another server. The message starts with the text that
     /// makes client agents do so.
-    #[error("No cluster leader: no room for writes on the disk of this server")]
+    #[error("No cluster leader: the disk of this server is full")]
     // A leader responds with `NoLeader` instead, so that the follower waits for a new one.
     #[serde(skip)]
     DiskFull,
     /// The queued writes use too much memory. Nothing changed; safe to retry after a delay.
-    #[error("too many writes are waiting, at most {max_bytes} bytes may")]
+    #[error("too many writes are waiting (limit {max_bytes} bytes)")]
     #[serde(skip)]
     Backlog {
         /// The maximum size of the queued commands, in bytes.

@@ -47,7 +47,7 @@ pub enum RecoverError {
     #[error("{0}")]
     Open(String),
     /// The log does not list its own server as a member.
-    #[error("this server was never told who is in its cluster, so it has nothing to go on with")]
+    #[error("this server never received its cluster's membership, so it cannot be recovered")]
     NoMembership,
     /// The server to keep is not a member of this cluster. Nothing was changed.
     #[error("no server {0} is in this server's cluster: nothing was changed")]

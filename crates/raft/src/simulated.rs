@@ -195,7 +195,7 @@ impl Connection {
     async fn peer_call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, PeerError> {
         self.call(handle).await.map_err(|lost| match lost {
             CallFailure::RequestLost => PeerError::NotSent("no connection".to_owned()),
-            CallFailure::ResponseLost => PeerError::Unknown("no answer".to_owned()),
+            CallFailure::ResponseLost => PeerError::Unknown("no response".to_owned()),
             CallFailure::Failed(message) => PeerError::Unknown(message),
         })
     }

@@ -209,7 +209,7 @@ impl Server {
     fn warn_subscribe_unsupported(&self, peer: SocketAddr) {
         if !self.subscribe_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "{peer} asks to subscribe to changes, which is not supported: set \
+                "{peer} requested a streaming subscription, which is not supported: set \
                  use_streaming_backend=false on agents from Consul 1.10 on"
             );
         }

@@ -214,7 +214,7 @@ impl CallServer {
         // there.
         let Some(reservation) = quota.try_reserve(units) else {
             self.metrics.responses_rejected.inc();
-            let text = "rpc: too many large answers wait to be taken, try again";
+            let text = "rpc: too many large responses are waiting to be sent, try again";
             return write_response(stream, header, Err(ServiceError::Method(text.to_owned())))
                 .await;
         };

@@ -19,7 +19,9 @@ pub struct Command {
 
 /// A server cannot apply an operation. Nothing changed; a retry succeeds once all are upgraded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this write needs commands of kind {kind}, but a server knows only those up to {newest}")]
+#[error(
+    "this write needs commands of kind {kind}, but a server only supports kinds up to {newest}"
+)]
 pub struct UnknownKind {
     kind: u16,
     newest: u16,

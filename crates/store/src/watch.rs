@@ -166,7 +166,7 @@ mod tests {
         watches.wake(&WatchKey::Services.into());
         tokio::select! {
             biased;
-            () = web.changed() => panic!("not its key"),
+            () = web.changed() => panic!("woken by another key"),
             () = all.changed() => {}
         }
     }

@@ -96,12 +96,12 @@ impl Writer {
     pub fn install(&mut self, mut state: State) -> Result<(), CorruptState> {
         let (index, applied_index) = (state.applied, self.state.applied);
         if index < applied_index {
-            let what = InvariantViolation("a snapshot that is older than what is applied");
+            let what = InvariantViolation("the snapshot is older than the applied index");
             return Err(corrupt(index, what));
         }
         // There is nothing to install, but a different digest means that the servers have diverged.
         if index == applied_index {
-            let what = InvariantViolation("a snapshot that differs from what the log gave");
+            let what = InvariantViolation("the snapshot differs from the applied state");
             let is_equal = state.digest() == self.state.digest();
             return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
         }
@@ -120,7 +120,7 @@ impl Writer {
     /// [`CorruptState`]: another state has already been published.
     pub fn recover(mut self, state: State) -> Result<Recovery, CorruptState> {
         if self.published.applied != Index::ZERO {
-            let what = InvariantViolation("what was kept comes after something was published");
+            let what = InvariantViolation("recovery started after a state was published");
             return Err(corrupt(state.applied, what));
         }
         self.state = state;
@@ -134,7 +134,7 @@ impl Writer {
         changes: &mut Changes,
     ) -> Result<Outcome, CorruptState> {
         if index <= self.state.applied {
-            let what = InvariantViolation("an entry that is not after the last one");
+            let what = InvariantViolation("the log entry is not after the applied index");
             return Err(corrupt(index, what));
         }
         // A rejected command still consumes its log index.

@@ -181,7 +181,7 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
         }
     };
     if !stopped {
-        tracing::warn!(target: "herald::agent", "stopped without waiting for everything in progress");
+        tracing::warn!(target: "herald::agent", "stopped without waiting for all tasks to finish");
     }
     tracing::info!(target: "herald::agent", "Exit code: code={code}");
     Ok(code)
@@ -248,7 +248,7 @@ async fn leave_gracefully(agent: &Agent, signals: &mut Signals) -> u8 {
             1
         }
         Err(_) => {
-            tracing::warn!(target: "herald::agent", "the leave took longer than {LEAVE_TIMEOUT:?}, exiting without it");
+            tracing::warn!(target: "herald::agent", "graceful leave timed out after {LEAVE_TIMEOUT:?}, exiting anyway");
             1
         }
     }

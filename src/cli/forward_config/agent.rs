@@ -53,7 +53,7 @@ impl AgentSelf {
         let server = choose_listener(&self.listeners()?, remote)?;
         if remote.is_some() && server.ip().is_loopback() {
             eprintln!(
-                "The agent answers DNS only on {server}: use these settings on its own machine."
+                "The agent serves DNS only on {server}: use these settings on its own machine."
             );
         }
         Ok(server)
@@ -67,14 +67,14 @@ impl AgentSelf {
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
         ensure!(
             !peers.is_empty(),
-            "The agent knows no servers: give -dns-addr"
+            "The agent knows no servers: use -dns-addr"
         );
         // This agent is one of the primaries, but would not answer at the address that is printed.
         if own.ip() != self.member.advertised
             && peers.iter().any(|it| it.ip() == self.member.advertised)
         {
             eprintln!(
-                "This server answers DNS on {own}, not on its own address: see addresses.dns."
+                "This server serves DNS on {own}, not on its advertised address: see addresses.dns."
             );
         }
         let servers = peers.iter().map(|it| SocketAddr::new(it.ip(), own.port()));
@@ -97,7 +97,7 @@ impl AgentSelf {
     fn listeners(&self) -> Result<Vec<SocketAddr>> {
         let listeners = self.dns.urls.iter().map(|url| {
             let address = url.split_once("://").and_then(|(_, it)| it.parse().ok());
-            address.with_context(|| format!("The agent gives {url:?} as its DNS address"))
+            address.with_context(|| format!("The agent reports an invalid DNS address: {url:?}"))
         });
         listeners.collect()
     }
@@ -125,18 +125,20 @@ fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<S
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     // Fall back to a loopback listener; the caller warns about that.
     let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {
-        bail!("DNS is off at this agent: set ports.dns, or name another agent with -dns-addr");
+        bail!(
+            "DNS is disabled on this agent: set ports.dns, or select another agent with -dns-addr"
+        );
     };
     ensure!(
         listener.port() != 0,
-        "The agent takes another DNS port at each start: set ports.dns, or give -dns-addr"
+        "The agent picks a new DNS port at each start: set ports.dns, or use -dns-addr"
     );
     let ip = match (listener.ip(), remote) {
         (ip, _) if !ip.is_unspecified() => ip,
         (IpAddr::V4(_), None) => Ipv4Addr::LOCALHOST.into(),
         (IpAddr::V6(_), None) => Ipv6Addr::LOCALHOST.into(),
         (_, Some(ip)) if ip.is_ipv4() || listeners.iter().any(SocketAddr::is_ipv6) => ip,
-        (_, Some(ip)) => bail!("The agent answers DNS over IPv4, not on {ip}: give -dns-addr"),
+        (_, Some(ip)) => bail!("The agent serves DNS only over IPv4, not on {ip}: use -dns-addr"),
     };
     Ok(SocketAddr::new(ip, listener.port()))
 }

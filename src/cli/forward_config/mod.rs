@@ -115,7 +115,7 @@ impl Options {
     /// given.
     fn primaries(self) -> Result<Primaries> {
         if self.resolver.is_some() || !self.reverse.is_empty() || self.domain.len() > 1 {
-            bail!("-secondary takes one -domain, and neither a resolver nor -reverse");
+            bail!("-secondary accepts at most one -domain, and no resolver or -reverse");
         }
         let (servers, domains, key_name) = if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;

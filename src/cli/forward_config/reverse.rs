@@ -12,10 +12,10 @@ pub(super) fn parse_network(text: &str) -> Result<Network> {
     let network: Network = text.parse()?;
     ensure!(
         network.prefix > 0,
-        "herald would get all reverse names; name the networks of your nodes"
+        "this would forward all reverse lookups to herald; specify the networks of your nodes"
     );
     let first = network.truncated();
-    ensure!(network == first, "the network begins at {first}");
+    ensure!(network == first, "host bits are set; did you mean {first}?");
     Ok(network)
 }
 

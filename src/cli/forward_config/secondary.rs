@@ -74,24 +74,24 @@ fn bind(primaries: &Primaries) -> String {
     format!(
         "\
 # Save as /etc/bind/herald.conf, include that file in named.conf.local and restart BIND.
-# Add this line to the options in named.conf.options, or changes come up to 0.5 s later:
+# Add this line to the options in named.conf.options, or changes arrive up to 0.5 s later:
 #   serial-query-rate 1000;
 # Linux reports a closed UDP port only once a second, and BIND waits 5 s for each missing report.
 {tcp}
 {key}zone \"{zone}\" {{
     type secondary;
     file \"{zone}.zone\";
-    # BIND asks in this order, and waits 30 s for a machine that is down. Put a server on this
+    # BIND tries these in order, and waits 30 s for a machine that is down. Put a server on this
     # machine first, if there is one.
     primaries {{
 {servers}
     }};
     try-tcp-refresh no;
-    # Follows the timers of the zone. The least would be 300 s.
+    # Honours the zone's timers. The default minimum is 300 s.
     min-refresh-time 1;
     min-retry-time 1;
     max-records-per-type 0;
-    # Services and tags are no host names.
+    # Service names and tags are not always valid host names.
     check-names ignore;
     allow-transfer {{ none; }};
 }};
@@ -118,7 +118,7 @@ fn knot(primaries: &Primaries) -> String {
         "\
 # Save as /etc/knot/herald.conf, include that file in knot.conf and restart Knot.
 server:
-    # Without rotation every client takes the first address.
+    # Without rotation, every client uses the first address.
     answer-rotation: on
     automatic-acl: on
 {key}remote:
@@ -126,7 +126,7 @@ server:
 zone:
   - domain: {zone}
     master: [{ids}]
-    # Keeps the zone in the journal alone: writing a file at each change costs eight times the CPU.
+    # Stores the zone only in the journal: writing a file on each change costs eight times the CPU.
     zonefile-sync: -1
     zonefile-load: none
     journal-content: all
@@ -151,11 +151,11 @@ server:
     xfrd-reload-timeout: 0
     # NSD ignores each NOTIFY while it waits for a machine that is down. The default is 120 s.
     tcp-timeout: 3
-    # Without a current zone file, a restart while herald is gone loses the zone.
+    # Without a current zone file, a restart while herald is down loses the zone.
     zonefiles-write: 1
-    # Without rotation every client takes the first address.
+    # Without rotation, every client uses the first address.
     round-robin: yes
-    # The rate limit drops answers from 200 a second on. Keep it if strangers can ask this server.
+    # The rate limit drops answers above 200 per second. Keep it if this server is public.
     rrl-ratelimit: 0
 {key}zone:
     name: {zone}

@@ -72,7 +72,7 @@ impl Forwarding {
         let count = self.servers.len();
         ensure!(
             count <= max,
-            "{resolver} has room for {max} agents, {count} were given"
+            "{resolver} supports at most {max} agents, but {count} were given"
         );
         Ok(())
     }
@@ -85,7 +85,7 @@ fn systemd_resolved(forwarding: &Forwarding) -> String {
         "\
 # Save as /etc/systemd/resolved.conf.d/herald.conf and restart systemd-resolved.
 # Your other name servers must belong to a link (DHCP, networkd, NetworkManager), not to a
-# global DNS= line: systemd-resolved takes all global servers as equal.
+# global DNS= line: systemd-resolved treats all global servers as equal.
 # If you turn DNSSEC on, list the domains in /etc/dnssec-trust-anchors.d/herald.negative.
 [Resolve]
 DNS={servers}
@@ -102,7 +102,7 @@ fn dnsmasq(forwarding: &Forwarding) -> String {
     });
     let domains = forwarding.domains.join("/");
     let fail_over = if forwarding.servers.len() > 1 {
-        "# Asks all servers at once, so a dead agent costs no time. This holds for other names too.\n\
+        "# Queries all servers in parallel, so a dead agent adds no delay. Applies to all names.\n\
          all-servers\n"
     } else {
         ""
@@ -131,7 +131,7 @@ fn unbound(forwarding: &Forwarding) -> String {
         format!("stub-zone:\n    name: \"{zone}.\"\n{servers}")
     });
     let loopback = if forwarding.servers.iter().any(|it| it.ip().is_loopback()) {
-        "    # Lets Unbound ask an agent on this machine.\n    do-not-query-localhost: no\n"
+        "    # Lets Unbound query an agent on this machine.\n    do-not-query-localhost: no\n"
     } else {
         ""
     };
@@ -177,7 +177,7 @@ fn coredns(forwarding: &Forwarding) -> Result<String> {
     let fail_over = if forwarding.servers.len() > 1 {
         " {
         policy sequential
-        # Asks the next agent when one cannot answer. Old versions of CoreDNS lack this.
+        # Tries the next agent if one cannot answer. Old versions of CoreDNS lack this.
         failover SERVFAIL REFUSED
     }"
     } else {
@@ -188,7 +188,7 @@ fn coredns(forwarding: &Forwarding) -> Result<String> {
 # Append to the Corefile and restart CoreDNS. Repeat the bind line of your other blocks, if any.
 {zones} {{
     forward . {servers}{fail_over}
-    # The last number is the least TTL. Its default keeps an instance for 5 s after it has gone.
+    # The last number is the minimum TTL. By default, a removed instance is cached for 5 s.
     cache 30 {{
         success 9984 30 0
         denial 9984 30 0
@@ -213,7 +213,7 @@ trust_anchors.set_insecure(trust_anchors.insecure)
 herald = policy.todnames(herald)
 -- The cache would keep answers for 5 s, and may hold the root's proof that the domain is missing.
 policy.add(policy.suffix(policy.FLAGS({{'NO_CACHE'}}), herald))
--- FORWARD asks the next agent after a SERVFAIL; STUB does not.
+-- FORWARD tries the next agent after a SERVFAIL; STUB does not.
 policy.add(policy.suffix(policy.FORWARD({{{servers}}}), herald))
 "
     ))
@@ -230,7 +230,7 @@ fn pdns_recursor(forwarding: &Forwarding) -> String {
 #   {anchors}
 # If you set forward-zones already, write += here.
 forward-zones={zones}
-# The default repeats one failure for 60 s.
+# By default, one failure is cached for 60 s.
 packetcache-servfail-ttl=0
 "
     )
@@ -239,7 +239,7 @@ packetcache-servfail-ttl=0
 fn resolv_conf(forwarding: &Forwarding) -> Result<String> {
     if let Some(server) = forwarding.servers.iter().find(|it| it.port() != DNS_PORT) {
         bail!(
-            "resolv.conf cannot name a port, and {server} is not on port {DNS_PORT}: start the \
+            "resolv.conf cannot specify a port, and {server} is not on port {DNS_PORT}: start the \
              agent with -dns-port={DNS_PORT} (it needs CAP_NET_BIND_SERVICE), or put a resolver \
              in front, as with herald forward-config dnsmasq"
         );
@@ -249,8 +249,8 @@ fn resolv_conf(forwarding: &Forwarding) -> Result<String> {
     Ok(format!(
         "\
 # Put at the top of /etc/resolv.conf, and keep your own nameserver line below.
-# herald refuses outside names, and glibc then asks the next server; it reads three at most.
-# herald answers all reverse names itself. musl asks all servers at once: use a resolver there.
+# herald refuses external names, and glibc then tries the next server; it uses at most three.
+# herald answers all reverse names itself. musl queries all servers at once: use a resolver there.
 {servers}
 "
     ))

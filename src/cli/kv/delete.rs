@@ -47,12 +47,12 @@ impl Options {
     fn key(&self) -> Result<&str> {
         match (key_argument(&self.key)?, self.recurse) {
             // An unset variable in a script must not empty the store.
-            (None, true) => bail!("{MISSING_KEY}; to delete all keys, give the prefix \"\""),
+            (None, true) => bail!("{MISSING_KEY}; to delete all keys, pass the prefix \"\""),
             (None | Some(""), false) => bail!(MISSING_KEY),
             // Such a prefix is typically `$A/$B/` with an empty variable.
             (Some(_), true) if self.key.iter().any(|it| it == "/" || it.ends_with("//")) => {
                 bail!(
-                    "Error! The last segment of the prefix is empty, so it would name a wider tree"
+                    "Error! The last segment of the prefix is empty, so it would delete more than intended"
                 )
             }
             (Some(key), _) => Ok(key),

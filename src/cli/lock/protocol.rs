@@ -95,7 +95,7 @@ impl Lock {
             match self.read(poll).await {
                 Ok(Indexed { index, content }) => {
                     let is_held = self.parse_state(&content)?.holders.contains(&self.session);
-                    ensure!(is_held, "the session no longer holds it");
+                    ensure!(is_held, "the session no longer holds the lock");
                     (poll, failures) = (
                         Some(BlockingQuery {
                             index,

@@ -84,7 +84,9 @@ fn list_peers(arguments: &[String]) -> Result<(), Exit> {
     let configuration: Configuration =
         block_on(client.get(&path))?.context("Error getting the servers")?;
     if configuration.servers.is_empty() {
-        return Err(anyhow!("Error getting the servers: this server is in no cluster yet").into());
+        return Err(
+            anyhow!("Error getting the servers: this server is not in a cluster yet").into(),
+        );
     }
     // The peers are listed even if this read fails. Only the WAN pool has the servers of remote
     // datacenters.
@@ -130,7 +132,7 @@ fn remove_peer(arguments: &[String]) -> Result<(), Exit> {
     let (key, value) = match (&options.id, &options.address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
-        _ => return Err(anyhow!("remove-peer needs -id or -address, and not both").into()),
+        _ => return Err(anyhow!("remove-peer needs exactly one of -id and -address").into()),
     };
     let client = options.connection.client()?;
     let path = format!("/v1/operator/raft/peer?{key}={}", encode(value));

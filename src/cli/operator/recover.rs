@@ -66,15 +66,15 @@ fn describe(server: &StoppedServer, data_dir: &std::path::Path) -> String {
     }
     let voters = servers.iter().filter(|server| server.voter).count();
     format!(
-        "This is server {id}. Its log ends in term {term} at position {index}.\n\n{}\n\
-         The cluster needs {} of its {voters} voters. As long as so many can be started again, start \
-         them, and recover nothing.\n\
-         Else, with all servers stopped:\n\
-         1. Run this command on each server that is left. Choose the one with the greatest term, and \
-         among those the greatest position.\n\
-         2. On each of them, with the id of the chosen one:\n   \
+        "This is server {id}. Its log ends in term {term} at index {index}.\n\n{}\n\
+         The cluster needs {} of its {voters} voters. If that many can be restarted, restart \
+         them instead of recovering.\n\
+         Otherwise, with all servers stopped:\n\
+         1. Run this command on each remaining server. Choose the one with the highest term, and \
+         among those the highest index.\n\
+         2. On each of them, with the ID of the chosen server:\n   \
             herald operator raft recover -data-dir={} -keep=ID\n\
-         3. Start the chosen one first, then the others.\n",
+         3. Start the chosen server first, then the others.\n",
         table(&rows),
         voters / 2 + 1,
         data_dir.display()
@@ -85,10 +85,10 @@ async fn continue_alone(server: &mut StoppedServer) -> Result<String, RecoverErr
     let (id, (term, index)) = (server.id(), server.last_term_and_index());
     let peer = server.force_new_cluster().await?;
     Ok(format!(
-        "Server {} goes on alone with everything up to term {term}, position {index}, once it is \
+        "Server {} will continue alone with everything up to term {term}, index {index}, once it is \
          started.\n\
-         No other server may run with its old data: enough of them would go on as the old cluster, \
-         beside this one. Run this on each of them before it starts:\n   \
+         No other server may run with its old data: enough of them would continue as the old cluster, \
+         alongside this one. Run this on each of them before it starts:\n   \
             herald operator raft recover -data-dir=DIR -keep={id}\n",
         peer.name
     ))
@@ -97,8 +97,8 @@ async fn continue_alone(server: &mut StoppedServer) -> Result<String, RecoverErr
 fn move_log_aside(server: &StoppedServer, survivor: NodeId) -> Result<String, RecoverError> {
     let backup_path = server.move_aside()?;
     Ok(format!(
-        "This server enters the cluster of {survivor} as new when it is started. Its old log is in {}; \
-         remove that once the cluster has everything.\n",
+        "This server will join the cluster of {survivor} as a new server when started. Its old log is in {}; \
+         delete it once you have verified the cluster's data.\n",
         backup_path.display()
     ))
 }

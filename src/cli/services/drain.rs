@@ -65,8 +65,8 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
             Ok(())
         }
         Err(error) if is_unknown_service(&error) => {
-            let hint = "Ask the agent at which it is registered, with -http-addr.";
-            Err(anyhow!("This agent has no instance with the id {id:?}. {hint}").into())
+            let hint = "Use -http-addr to select the agent where it is registered.";
+            Err(anyhow!("This agent has no instance with ID {id:?}. {hint}").into())
         }
         Err(error) => Err(anyhow!(error)
             .context(format!("Error changing the drain of service {id:?}"))
@@ -77,7 +77,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 /// Prints whether all servers confirmed, and fails if they did not.
 fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
     let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
-        (0, []) => "it knows no living server".to_owned(),
+        (0, []) => "it knows no live server".to_owned(),
         (all, []) => {
             let done = if undo {
                 "Ended the drain of"
@@ -85,16 +85,16 @@ fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Resul
                 "Drained"
             };
             print(&format!(
-                "{done} service: {id} ({all} of {all} servers confirm)\n"
+                "{done} service: {id} ({all} of {all} servers confirmed)\n"
             ));
             return Ok(());
         }
         (_, servers) => format!(
-            "no confirmation came within {wait} from {}",
+            "no confirmation arrived within {wait} from {}",
             servers.iter().join(", ")
         ),
     };
-    eprintln!("The agent has the change of service {id} and passes it on, but {reason}.");
+    eprintln!("The agent applied the change to service {id} and keeps syncing it, but {reason}.");
     Err(Exit::Code(EXIT_UNCONFIRMED))
 }
 

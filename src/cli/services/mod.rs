@@ -123,7 +123,7 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
                 // The hint is optional, so a failure to list the services is not reported.
                 let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
                 let advice = suggest_id(&id, &registered);
-                eprintln!("This agent has no service with the id {id:?}{advice}");
+                eprintln!("This agent has no service with ID {id:?}{advice}");
                 // Continue with the other services, and fail at the end.
                 outcome = Err(Exit::Code(1));
             }
@@ -159,7 +159,7 @@ fn is_unknown_service(error: &RequestError) -> bool {
 }
 
 fn flags_and_files_error() -> anyhow::Error {
-    anyhow::anyhow!("Either flags or files describe services, not both.")
+    anyhow::anyhow!("Specify services with either flags or files, not both.")
 }
 
 fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {

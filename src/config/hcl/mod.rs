@@ -164,7 +164,7 @@ impl Parser<'_> {
             }) if given == name => Ok(()),
             Some(given) => Err(Problem::at(
                 given.location.clone(),
-                format!("differs from the block's label {name:?}, give only one of them"),
+                format!("differs from the block's label {name:?}, specify only one of them"),
             )
             .with_parent("name")),
         }

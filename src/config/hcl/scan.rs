@@ -35,7 +35,7 @@ impl fmt::Display for Token {
             Self::Close => formatter.write_str("}"),
             Self::ListOpen => formatter.write_str("["),
             Self::ListClose => formatter.write_str("]"),
-            Self::End => formatter.write_str("the end"),
+            Self::End => formatter.write_str("end of input"),
         }
     }
 }
@@ -92,7 +92,7 @@ impl<'a> Scanner<'a> {
             }
             // Probably JSON or YAML syntax, which deserves a specific hint.
             (None, ':') => return Err((line, "found :, write key = value".to_owned())),
-            (None, other) => return Err((line, format!("{other:?} does not belong here"))),
+            (None, other) => return Err((line, format!("unexpected {other:?}"))),
         };
         Ok((token, line))
     }
@@ -126,8 +126,7 @@ impl<'a> Scanner<'a> {
                 let line = self.line;
                 // The opening star cannot also close the comment: `/*/` only opens one.
                 let inner = self.rest.get(2..).and_then(|inner| inner.find("*/"));
-                let inner =
-                    inner.ok_or_else(|| (line, "the comment /* does not end".to_owned()))?;
+                let inner = inner.ok_or_else(|| (line, "unterminated /* comment".to_owned()))?;
                 // 4 is the length of `/*` and `*/`.
                 let (comment, rest) = self.rest.split_at(inner + 4);
                 self.line += comment.matches('\n').count();
@@ -151,11 +150,11 @@ impl<'a> Scanner<'a> {
                     self.interpolation(&mut text, line)?;
                 }
                 Some('\n') => {
-                    let message = "the string does not end in its line: write \\n or a heredoc";
+                    let message = "newline in string: write \\n or a heredoc";
                     return Err((line, message.to_owned()));
                 }
                 Some(ch) => text.push(ch),
-                None => return Err((line, "the string does not end".to_owned())),
+                None => return Err((line, "unterminated string".to_owned())),
             }
         }
     }
@@ -221,7 +220,7 @@ impl<'a> Scanner<'a> {
         let opener = self.take_while(|ch| ch != '\n');
         self.next();
         let marker = opener.strip_prefix("<<");
-        let marker = marker.ok_or_else(|| (line, "'<' does not belong here".to_owned()))?;
+        let marker = marker.ok_or_else(|| (line, "unexpected '<'".to_owned()))?;
         let (indented, marker) = match marker.strip_prefix('-') {
             Some(marker) => (true, marker),
             None => (false, marker),
@@ -244,7 +243,7 @@ impl<'a> Scanner<'a> {
             self.next();
             lines.push(found);
         }
-        Err((line, format!("the heredoc <<{marker} does not end")))
+        Err((line, format!("unterminated heredoc <<{marker}")))
     }
 
     fn number(&mut self, line: usize) -> Result<Token, ScanError> {

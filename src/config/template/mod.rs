@@ -50,7 +50,7 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
     let mut piped = None;
     for words in parse_stages(template)? {
         let Some((name, arguments)) = words.split_first() else {
-            return Err("a part between | is empty".to_owned());
+            return Err("a pipeline stage is empty".to_owned());
         };
         let Word::Name(name) = name else {
             return Err(format!("{name} is not a function name"));
@@ -59,13 +59,15 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
         piped = Some(match piped {
             None => evaluate_source(name, arguments, interfaces)?,
             Some(PipeValue::Interfaces(selection)) => evaluate_stage(name, arguments, selection)?,
-            Some(PipeValue::Text(_)) => return Err(format!("{name} takes interfaces, not a text")),
+            Some(PipeValue::Text(_)) => {
+                return Err(format!("{name} takes interfaces, not a string"));
+            }
         });
     }
     match piped {
-        None => Err("it is empty".to_owned()),
+        None => Err("the template is empty".to_owned()),
         Some(PipeValue::Interfaces(_)) => {
-            Err("it ends with interfaces: add | attr \"address\"".to_owned())
+            Err("it yields interfaces, not an address: add | attr \"address\"".to_owned())
         }
         Some(PipeValue::Text(text)) => Ok(text),
     }

@@ -155,16 +155,16 @@ const INVALID_TEMPLATES: &[(&str, &str)] = &[
     ("{{ GetAllInterfaces | limit x }}", "x is not a count"),
     (
         "{{ GetPrivateIP | attr \"address\" }}",
-        "attr takes interfaces, not a text",
+        "attr takes interfaces, not a string",
     ),
     ("{{ with $x := 1 }}", "'$' is not supported"),
     ("{{ \"10.0.0.1\" }}", "\"10.0.0.1\" is not a function name"),
-    ("{{ GetAllInterfaces | }}", "a part between | is empty"),
+    ("{{ GetAllInterfaces | }}", "a pipeline stage is empty"),
     (
         "{{ GetAllInterfaces }}",
-        "it ends with interfaces: add | attr \"address\"",
+        "it yields interfaces, not an address: add | attr \"address\"",
     ),
-    ("{{ }}", "a part between | is empty"),
+    ("{{ }}", "a pipeline stage is empty"),
     ("{{ GetInterfaceIP \"eth0 }}", "has no closing quote"),
     ("{{ GetPrivateIP", "has no closing }}"),
 ];

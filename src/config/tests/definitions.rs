@@ -324,7 +324,7 @@ fn http_check_without_scheme_warns_with_suggestion() {
         assert!(
             warning.ends_with(
                 "c.json:2: Invalid check: HTTP must begin with http:// or https://, as in \
-                 \"http://localhost:80/health\". It stays critical."
+                 \"http://localhost:80/health\". The check will stay critical."
             ),
             "{warning}"
         );

@@ -80,7 +80,7 @@ fn service_blocks_accumulate_and_label_is_name() {
     assert_eq!(read_hcl(text).unwrap(), wanted);
     assert_rejected(
         "service \"web\" {\nname = \"db\" }",
-        "c.hcl:2: service.name: differs from the block's label \"web\", give only one of them",
+        "c.hcl:2: service.name: differs from the block's label \"web\", specify only one of them",
     );
 }
 
@@ -214,10 +214,13 @@ fn syntax_errors_have_line_numbers() {
     for (text, expected) in [
         (
             "a = 1\nb",
-            "c.hcl:2: expected = or { after \"b\", found the end",
+            "c.hcl:2: expected = or { after \"b\", found end of input",
         ),
         ("a = 1\n= 2", "c.hcl:2: expected a key, found ="),
-        ("a {\nb = 1\n", "c.hcl:3: a: expected a key, found the end"),
+        (
+            "a {\nb = 1\n",
+            "c.hcl:3: a: expected a key, found end of input",
+        ),
         ("a = 1\n}", "c.hcl:2: expected a key, found }"),
         ("a {\n b = yes }", "c.hcl:2: a.b: yes must be quoted"),
         (
@@ -232,22 +235,22 @@ fn syntax_errors_have_line_numbers() {
         ("a = [1,,2]", "c.hcl:1: a: expected a value, found ,"),
         ("a \"b\" = 1", "c.hcl:1: expected { after \"a\", found ="),
         ("a: 1", "c.hcl:1: found :, write key = value"),
-        ("\na = \"x", "c.hcl:2: a: the string does not end"),
+        ("\na = \"x", "c.hcl:2: a: unterminated string"),
         (
             "\na = \"x\n\"",
-            "c.hcl:2: a: the string does not end in its line: write \\n or a heredoc",
+            "c.hcl:2: a: newline in string: write \\n or a heredoc",
         ),
         ("a = \"${x\"", "c.hcl:1: a: ${ has no closing }"),
         ("a = \"\\q\"", "c.hcl:1: a: \\q is not a valid escape"),
         ("a = \"\\xff\"", "c.hcl:1: a: \\xff is not a valid escape"),
-        ("\n/* x", "c.hcl:2: the comment /* does not end"),
-        ("a = <<EOF\nx", "c.hcl:1: a: the heredoc <<EOF does not end"),
+        ("\n/* x", "c.hcl:2: unterminated /* comment"),
+        ("a = <<EOF\nx", "c.hcl:1: a: unterminated heredoc <<EOF"),
         (
             "a = << EOF\nx\nEOF",
             "c.hcl:1: a: \"<< EOF\" does not start a heredoc: write <<EOF",
         ),
-        ("\n/*/", "c.hcl:2: the comment /* does not end"),
-        ("a = ~", "c.hcl:1: a: '~' does not belong here"),
+        ("\n/*/", "c.hcl:2: unterminated /* comment"),
+        ("a = ~", "c.hcl:1: a: unexpected '~'"),
     ] {
         assert_rejected(text, expected);
     }

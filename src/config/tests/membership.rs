@@ -140,12 +140,12 @@ fn invalid_keys_and_join_addresses_are_rejected_with_location() {
         (
             r#""retry_join": ["a", "provider=aws tag_key=x"]"#,
             "retry_join.item 2: cloud auto-join is not supported (\"provider=aws tag_key=x\"): \
-             name agents or addresses",
+             list host names or addresses",
         ),
         (
             r#""retry_join": ["a b"]"#,
-            "retry_join.item 1: \"a b\" is not a valid join address: expected a name or address, and perhaps \
-             a port",
+            "retry_join.item 1: \"a b\" is not a valid join address: expected a name or address with an \
+             optional port",
         ),
         (
             r#""start_join": ["a:70000"]"#,
@@ -220,7 +220,7 @@ fn list_flags_append_to_file_lists() {
     assert_eq!(
         error.to_string(),
         "flag -retry-join: retry_join.item 3: cloud auto-join is not supported (\"provider=x\"): \
-         name agents or addresses"
+         list host names or addresses"
     );
 }
 

@@ -203,7 +203,9 @@ fn dns_config_reaches_dns_options() {
 #[test]
 fn domains_that_shadow_arpa_or_each_other_are_rejected() {
     let below = |key: &str, domain: &str| {
-        format!("{key}: domain {domain:?} is arpa or below it, where reverse names are")
+        format!(
+            "{key}: domain {domain:?} is in the arpa zone, which is reserved for reverse lookups"
+        )
     };
     let same =
         |domain: &str| format!("alt_domain: domain {domain:?} is the same as the domain setting");
@@ -517,9 +519,9 @@ fn last_file_wins_across_ui_aliases() {
 #[test]
 fn invalid_console_path_or_link_is_rejected() {
     for (keys, reason) in [
-        (r#""content_path": "/""#, "neither / nor below /v1/"),
-        (r#""content_path": "v1/kv""#, "neither / nor below /v1/"),
-        (r#""content_path": "/{name}/""#, "may have letters"),
+        (r#""content_path": "/""#, "must not be / or under /v1/"),
+        (r#""content_path": "v1/kv""#, "must not be / or under /v1/"),
+        (r#""content_path": "/{name}/""#, "may contain only letters"),
         (
             r#""dashboard_url_templates": {"service": "ftp://x"}"#,
             "must begin with http",
@@ -587,12 +589,12 @@ fn only_dangerous_configurations_get_warnings() {
         (
             r#"{"enable_script_checks": true, "client_addr": "10.0.0.1"}"#.to_owned(),
             0o600,
-            "HTTP listens on 10.0.0.1:8500: every machine that reaches it can run programs",
+            "HTTP listens on 10.0.0.1:8500: any machine that can reach it can run programs",
         ),
         (
             format!("{{{open}}}"),
             0o600,
-            "every machine that reaches 10.0.0.1 can join the cluster",
+            "any machine that can reach 10.0.0.1 can join the cluster",
         ),
         (
             r#"{"encrypt": "KEY"}"#.to_owned(),
@@ -885,7 +887,7 @@ fn recursors_must_not_be_this_agent() {
     let addresses = config.dns_options.recursors.addresses;
     assert_eq!(format!("{addresses:?}"), "[192.0.2.1:53, [fd00::1]:5353]");
     for (content, expected) in [
-        (r#"{"recursors": ["ns..example"]}"#, "not resolved"),
+        (r#"{"recursors": ["ns..example"]}"#, "cannot be resolved"),
         (
             r#"{"recursors": ["localhost:8600"]}"#,
             "is this agent itself",
@@ -927,7 +929,7 @@ fn transfer_key_is_validated_and_secret_is_hidden() {
     );
     assert!(!format!("{} {:?}", config.to_debug_json(), config.dns_options).contains(secret));
     for (keys, expected) in [
-        (r#""key_name": "k""#, "need each other"),
+        (r#""key_name": "k""#, "must be set together"),
         (
             r#""key_name": "k", "key_secret": "hidden!""#,
             "is not base64",

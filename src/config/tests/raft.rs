@@ -52,8 +52,8 @@ fn conflicting_bootstrap_settings_are_rejected() {
     for (text, expected) in [
         (
             r#"{"server": true, "bootstrap": true, "bootstrap_expect": 3}"#,
-            "c.json:1: bootstrap_expect: 3 excludes bootstrap, which means that there are no \
-             others",
+            "c.json:1: bootstrap_expect: 3 conflicts with bootstrap, which starts a cluster of one \
+             server",
         ),
         (
             r#"{"bootstrap_expect": 3}"#,
@@ -68,7 +68,7 @@ fn conflicting_bootstrap_settings_are_rejected() {
     }
     assert_eq!(
         load_error(r#"{"bootstrap_expect": 3}"#),
-        "c.json:1: bootstrap_expect: 3 is not possible with -dev, where a server is always alone"
+        "c.json:1: bootstrap_expect: 3 conflicts with -dev, which always runs a single server"
     );
 }
 

@@ -136,24 +136,24 @@ fn tls_settings_accept_legacy_and_new_names() {
 fn conflicting_tls_aliases_are_rejected() {
     let text = "{\n\"verify_outgoing\": false, \"cert_file\": \"a\",\n\"tls\": {\"internal_rpc\": \
                 {\"cert_file\": \"b\"},\n\"defaults\": {\"verify_outgoing\": true}}}";
-    let expected = "c.json:3: tls.internal_rpc.cert_file: is not what cert_file says, which is \
+    let expected = "c.json:3: tls.internal_rpc.cert_file: conflicts with cert_file, which is \
                     another spelling of it\n\
-                    c.json:4: tls.defaults.verify_outgoing: is not what verify_outgoing says, \
+                    c.json:4: tls.defaults.verify_outgoing: conflicts with verify_outgoing, \
                     which is another spelling of it";
     assert_eq!(load_error(text), expected);
 }
 
 #[test]
 fn missing_tls_dependency_error_uses_name_as_written() {
-    let authorities = "needs ca_file or ca_path: peers are checked against these authorities";
+    let authorities = "needs ca_file or ca_path: peers are verified against these CAs";
     for (keys, expected) in [
         (
             r#""cert_file": "x""#,
-            "cert_file: needs key_file: a certificate goes with its key".to_owned(),
+            "cert_file: needs key_file: a certificate requires its key".to_owned(),
         ),
         (
             r#""tls": {"defaults": {"key_file": "x"}}"#,
-            "tls.defaults.key_file: needs cert_file: a key goes with its certificate".to_owned(),
+            "tls.defaults.key_file: needs cert_file: a key requires its certificate".to_owned(),
         ),
         (
             r#""verify_incoming_rpc": true"#,

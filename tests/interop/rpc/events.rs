@@ -9,7 +9,7 @@ use crate::support::loopback;
 /// Waits until `agent` lists an event with this name, and returns its payload in base64.
 async fn wait_for_event(agent: &HttpAgent, name: &str) -> Value {
     let mut payload = Value::Null;
-    wait_within(15, &format!("an event {name} is heard"), async || {
+    wait_within(15, &format!("the event {name} is listed"), async || {
         let listed = agent.get(&format!("/v1/event/list?name={name}")).await;
         let first = listed.json()[0].clone();
         payload = first["Payload"].clone();

@@ -81,14 +81,14 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let question = "web.service.consul A";
     pair.wait_for_records(question, &["10.1.0.1", "10.1.0.2"])
         .await;
-    wait_within(10, "all checks are there", async || {
+    wait_within(10, "all checks are in the catalog", async || {
         checks(&pair).await.len() == 5
     })
     .await;
     pair.put_ok("/v1/agent/check/deregister/disk").await;
     pair.put_ok("/v1/agent/service/deregister/web-1").await;
     pair.wait_for_records(question, &["10.1.0.2"]).await;
-    wait_within(10, "their checks are gone", async || {
+    wait_within(10, "the deregistered checks are gone", async || {
         let mut left = checks(&pair).await;
         left.sort();
         left == ["extra", "serfHealth", "service:web-2"]
@@ -106,7 +106,7 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let services = pair.server.get("/v1/catalog/services").await.json();
     assert_eq!(services["web"], Value::Null);
     // The agent can rejoin.
-    wait_within(15, "the agent has ended", async || {
+    wait_within(15, "the agent has exited", async || {
         pair.agent.process.exit_status().unwrap().is_some()
     })
     .await;
@@ -189,7 +189,7 @@ async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
     pair.wait_for_count("web", "", 1).await;
     let left = pair.server.run(&["leave"]).await;
     assert_eq!(left.code, 0, "{}", left.err);
-    wait_within(30, "the server has ended", async || {
+    wait_within(30, "the server has exited", async || {
         pair.server.process.exit_status().unwrap().is_some()
     })
     .await;

@@ -139,7 +139,7 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
         .await;
     let path = "/v1/catalog/service/web-sidecar-proxy";
-    wait_within(10, "both give the same row", async || {
+    wait_within(10, "both return the same row", async || {
         let (ours, theirs) = (pair.agent.get(path).await, pair.server.get(path).await);
         without_proxy(&ours) == without_proxy(&theirs)
     })
@@ -161,7 +161,7 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     // The agent's repeated calls on behalf of the proxy do not affect other calls.
     pair.register(json!({"Name": "db", "Port": 81})).await;
     pair.wait_for_count("db", "", 1).await;
-    wait_within(10, "the agent has synced all", async || {
+    wait_within(10, "the agent has synced all services", async || {
         pair.agent.get("/v1/catalog/node/c").await.json()["Services"]
             .as_object()
             .unwrap()

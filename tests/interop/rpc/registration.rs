@@ -118,11 +118,15 @@ async fn ttl_check_states_reach_dns() {
 
 /// Waits until the server has this output for one of the agent's checks.
 async fn wait_for_output(pair: &Pair, check: &str, expected: &str) {
-    wait_within(10, &format!("{check} says {expected}"), async || {
-        let checks = pair.server.get("/v1/health/node/c").await.json();
-        let mut checks = checks.as_array().unwrap().iter();
-        checks.any(|it| it["CheckID"] == check && it["Output"] == expected)
-    })
+    wait_within(
+        10,
+        &format!("{check} has the output {expected}"),
+        async || {
+            let checks = pair.server.get("/v1/health/node/c").await.json();
+            let mut checks = checks.as_array().unwrap().iter();
+            checks.any(|it| it["CheckID"] == check && it["Output"] == expected)
+        },
+    )
     .await;
 }
 

@@ -36,7 +36,7 @@ pub enum DecodeErrorKind {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The list or map has too many entries.
-    #[error("{count} entries, at most {MAX_ENTRIES} are read")]
+    #[error("{count} entries, at most {MAX_ENTRIES} are allowed")]
     Entries {
         /// The number of entries.
         count: usize,

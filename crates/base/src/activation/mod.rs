@@ -88,7 +88,7 @@ impl InheritedSockets {
             if !is_wanted {
                 tracing::warn!(
                     target: "herald::agent",
-                    "closed a socket that was handed over, since nothing is configured to listen there: {inherited}"
+                    "closed an inherited socket because nothing is configured to listen on it: {inherited}"
                 );
             }
             is_wanted
@@ -142,7 +142,7 @@ impl InheritedSockets {
         let mut sockets = self.lock();
         let index = sockets.iter().position(is_match)?;
         let inherited = sockets.remove(index);
-        tracing::info!(target: "herald::agent", "listening on a socket that was handed over: {inherited}");
+        tracing::info!(target: "herald::agent", "listening on an inherited socket: {inherited}");
         Some(inherited.socket)
     }
 

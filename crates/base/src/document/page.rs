@@ -18,7 +18,7 @@ pub fn assert_file(name: &str, text: &str) {
     }
     assert!(
         fs::read_to_string(path(name)).is_ok_and(|found| found == text),
-        "docs/{name} is out of date; write it again with: {WRITE_ENV_VAR}=1 cargo test --lib reference"
+        "docs/{name} is out of date; regenerate it with: {WRITE_ENV_VAR}=1 cargo test --lib reference"
     );
 }
 
@@ -29,8 +29,13 @@ pub fn assert_sections(name: &str, parts: &[(&str, String)]) -> String {
     let mut page = fs::read_to_string(path(name)).unwrap();
     for (part, text) in parts {
         let mark = format!("<!-- generated: {part} -->\n");
-        let start = page.find(&mark).expect("the page marks the part") + mark.len();
-        let length = page[start..].find("<!-- end -->").expect("the part ends");
+        let start = page
+            .find(&mark)
+            .expect("the page has the section's start marker")
+            + mark.len();
+        let length = page[start..]
+            .find("<!-- end -->")
+            .expect("the section has an end marker");
         page.replace_range(start..start + length, &format!("\n{}\n\n", text.trim()));
     }
     assert_file(name, &page);

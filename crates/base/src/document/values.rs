@@ -132,10 +132,10 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
             Err("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")
         }
         Ok(server) if server.ip().is_unspecified() || server.port() == 0 => {
-            Err("nothing can be sent to a wildcard address or to port 0")
+            Err("a name server cannot have a wildcard address or port 0")
         }
         // `%` introduces an IPv6 zone, which names an interface of one machine.
-        Ok(_) if text.contains('%') => Err("give an address that needs no interface"),
+        Ok(_) if text.contains('%') => Err("use an address that needs no interface"),
         Ok(server) => Ok(server),
     }
 }

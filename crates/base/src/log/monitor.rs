@@ -179,7 +179,7 @@ fn gap_notice(dropped: u64, format: Format) -> String {
         time: Utc::new(clock::since_epoch()),
         level: Level::WARN,
         module: "monitor",
-        message: "this client reads too slowly, lines were left out",
+        message: "this client reads too slowly, lines were dropped",
         fields: &[("lines", dropped.to_string())],
     };
     event.to_line(format)
@@ -265,7 +265,7 @@ mod tests {
         assert!(lines.len() < MAX_QUEUED_BYTES + 200);
         let lines: Vec<_> = lines.lines().collect();
         assert_eq!(lines.len(), 3);
-        let gap = "[WARN]  monitor: this client reads too slowly, lines were left out: lines=4";
+        let gap = "[WARN]  monitor: this client reads too slowly, lines were dropped: lines=4";
         assert!(lines[2].ends_with(gap), "{}", lines[2]);
         emit(&monitor, Level::INFO, "again");
         assert!(read(&mut slow).unwrap().ends_with("test: again\n"));

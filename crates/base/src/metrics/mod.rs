@@ -170,7 +170,7 @@ impl Metrics {
         let mut text = String::new();
         let registry = self.lock();
         if prometheus_client::encoding::text::encode(&mut text, &registry).is_err() {
-            tracing::error!("the metrics could not be written as text");
+            tracing::error!("failed to encode metrics");
         }
         text
     }

@@ -143,7 +143,7 @@ impl<'a> Reader<'a> {
             0xd9 | 0xc4 => self.length::<1>()?,
             0xda | 0xc5 => self.length::<2>()?,
             0xdb | 0xc6 => self.length::<4>()?,
-            marker => return Err(unexpected(marker, "text or bytes")),
+            marker => return Err(unexpected(marker, "a string or binary value")),
         };
         self.take(count)
     }
@@ -274,7 +274,7 @@ impl<'a> Reader<'a> {
             0xd1 => i16::from_be_bytes(self.take_array()?).into(),
             0xd2 => i32::from_be_bytes(self.take_array()?).into(),
             0xd3 => i64::from_be_bytes(self.take_array()?).into(),
-            marker => return Err(unexpected(marker, "a whole number")),
+            marker => return Err(unexpected(marker, "an integer")),
         })
     }
 

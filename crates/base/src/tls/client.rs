@@ -87,7 +87,7 @@ fn parse_server_name(text: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Loads the configured CAs, or else the system's.
 fn load_roots(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
-    let both = "either a file or a directory of authorities, not both";
+    let both = "specify either a CA file or a CA directory, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
         (Some(_), Some(_)) => Err(TlsError::Combination(both)),
         (None, None) => system_roots(),
@@ -101,7 +101,7 @@ fn load_identity(settings: &TlsSettings) -> Result<Option<Identity<'_>>, TlsErro
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(Identity::read(certificate, key)?)),
         _ => Err(TlsError::Combination(
-            "a client certificate and its key are given together or not at all",
+            "a client certificate and its key must be specified together",
         )),
     }
 }

@@ -112,9 +112,9 @@ pub(crate) fn load_roots(
     };
     let mut store = RootCertStore::empty();
     for file in &files {
-        for certificate in read_certificates("authorities", file)? {
+        for certificate in read_certificates("CA certificates", file)? {
             let added = store.add(certificate);
-            added.map_err(|error| read_error("authorities", file, error))?;
+            added.map_err(|error| read_error("CA certificates", file, error))?;
         }
     }
     Ok(store)
@@ -122,7 +122,7 @@ pub(crate) fn load_roots(
 
 /// Lists the files of a CA directory in name order. An empty directory is an error.
 fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
-    let kind = "directory of authorities";
+    let kind = "CA directory";
     let to_error = |error: io::Error| read_error(kind, directory, error);
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(to_error)? {

@@ -22,7 +22,7 @@ pub enum TlsError {
         lacking: &'static str,
     },
     /// The system has no trusted CAs.
-    #[error("no authorities to trust on this system ({0}): name a file of them")]
+    #[error("no trusted CAs on this system ({0}): specify a CA file")]
     NoAuthorities(String),
     /// The server name is not valid in a certificate.
     #[error("server name {0:?} is neither a host name nor an IP address")]
@@ -31,7 +31,7 @@ pub enum TlsError {
     #[error("server name {0:?} is not a host name")]
     ClusterName(String),
     /// No verifier can be built from the CAs.
-    #[error("authorities: {0}")]
+    #[error("CA certificates: {0}")]
     Authorities(#[from] rustls::server::VerifierBuilderError),
     /// rustls rejects the protocol versions.
     #[error("protocol versions: {0}")]
@@ -57,7 +57,7 @@ fn describe(error: &io::Error) -> String {
         rustls::CertificateError::Other(other)
             if other.to_string().contains("CaUsedAsEndEntity") =>
         {
-            "certificate is self-signed or an authority's own, which proves nothing of who shows it"
+            "certificate is self-signed or a CA certificate, so it does not authenticate the peer"
                 .to_owned()
         }
         _ => error.to_string(),

@@ -41,7 +41,7 @@ fn from_sections<T: FromField + PartialEq>(
             && found.is_none()
         {
             if top.as_ref().is_some_and(|top| *top != value) {
-                let conflict = format!("is not what {name} says, which is another spelling of it");
+                let conflict = format!("conflicts with {name}, which is another spelling of it");
                 field.reject::<()>(conflict);
             }
             found = Some(value);

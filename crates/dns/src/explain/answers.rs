@@ -218,7 +218,7 @@ fn describe_limit(
                 .max_datagram_bytes(CLIENT_ADDRESS.ip(), accepted)
                 .into(),
         };
-        format!("the message may have {size} bytes")
+        format!("the message is limited to {size} bytes")
     };
     let omitted = possible - written;
     Some(format!("{omitted} of {possible}: {reason}"))

@@ -69,7 +69,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
         let result = view.and_then(|view| {
             if view.unreachable && has_reachable {
                 return Err(format!(
-                    "unreachable: {UNREACHABLE_REASON}, others are answered"
+                    "unreachable: {UNREACHABLE_REASON}, so other instances are preferred"
                 ));
             }
             let record = question.record(&view, has_addresses)?;
@@ -112,7 +112,7 @@ impl Candidate<'_> {
         }
         if view.unreachable {
             parts.push(format!(
-                "unreachable: {UNREACHABLE_REASON}, but there is no other"
+                "unreachable: {UNREACHABLE_REASON}, but no other instance is available"
             ));
         }
         parts.join(", ")
@@ -206,7 +206,7 @@ impl ServiceQuestion<'_> {
         }
         if self.service.implied {
             return Err(format!(
-                "only SRV records have this name, {question} was asked"
+                "only SRV records have this name, {question} was queried"
             ));
         }
         let ip = match self.qtype {
@@ -225,10 +225,10 @@ impl ServiceQuestion<'_> {
                 dotted(host)
             )),
             (_, Some(_), None) if self.qtype == rtype::AAAA => {
-                Err("address is IPv4 but AAAA was asked".to_owned())
+                Err("address is IPv4 but AAAA was queried".to_owned())
             }
             (_, None, Some(_)) if self.qtype == rtype::A => {
-                Err("address is IPv6 but A was asked".to_owned())
+                Err("address is IPv6 but A was queried".to_owned())
             }
             _ => Err(format!("instances have no {question} records")),
         }
@@ -289,9 +289,12 @@ fn describe_unencodable(node: &NodeEntry, instance: &Instance) -> String {
     let own = &instance.service.address;
     let of_node = &node.node.address;
     match (own.host(), of_node.host()) {
-        (Some(host), _) => format!("address {host:?} is no host name"),
-        (None, Some(host)) => format!("address {host:?} of the node is no host name"),
+        (Some(host), _) => format!("address {host:?} is not a valid host name"),
+        (None, Some(host)) => format!("address {host:?} of the node is not a valid host name"),
         (None, None) if own.is_none() && of_node.is_none() => "there is no address".to_owned(),
-        (None, None) => format!("node name {:?} is no domain name", node.node.name.as_str()),
+        (None, None) => format!(
+            "node name {:?} is not a valid domain name",
+            node.node.name.as_str()
+        ),
     }
 }

@@ -70,7 +70,7 @@ pub enum QuestionError {
     Name(#[from] DomainError),
     /// The record type is unknown.
     #[error(
-        "type {0:?} is no record type, one like A, AAAA, SRV, TXT or ANY is needed, or TYPE and a number"
+        "type {0:?} is not a record type, one like A, AAAA, SRV, TXT or ANY is needed, or TYPE and a number"
     )]
     Type(String),
 }
@@ -221,11 +221,11 @@ fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
     let age = freshness.age();
     let limit = settings.max_stale;
     Some(match settings.allow_stale {
-        false => "dns_config.allow_stale is off, so that the leader is asked first".to_owned(),
+        false => "dns_config.allow_stale is off, so the leader is consulted first".to_owned(),
         true if age > limit => format!(
-            "the leader was last heard of {age:?} ago, longer than dns_config.max_stale ({limit:?})"
+            "the leader was last heard from {age:?} ago, longer than dns_config.max_stale ({limit:?})"
         ),
-        true => format!("the leader was last heard of {age:?} ago"),
+        true => format!("the leader was last heard from {age:?} ago"),
     })
 }
 

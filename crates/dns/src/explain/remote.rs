@@ -107,7 +107,7 @@ pub(super) fn failover_note(
             "the name has failed over to {other}, since no instance is eligible in {local} ({rule})"
         ),
         None => format!(
-            "the name fails over while no instance is eligible in {local} and one is elsewhere ({rule})"
+            "the name fails over while no instance is eligible in {local} and a failover datacenter has one ({rule})"
         ),
     })
 }

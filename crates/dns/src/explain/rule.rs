@@ -85,7 +85,7 @@ pub(super) fn find(
         ),
         ZoneMatch::External => {
             let zones = settings.catalog_zones().map(dotted_name).join(" and ");
-            let meaning = format!("below neither {zones} nor arpa. nor a zone from a file");
+            let meaning = format!("not below {zones}, arpa. or a static zone");
             Rule::new("outside", meaning)
         }
         ZoneMatch::Static => {
@@ -97,7 +97,7 @@ pub(super) fn find(
         ZoneMatch::Reverse(zone)
             if settings.has_recursors() && reverse::is_for_recursors(name, zone, context.qtype) =>
         {
-            Rule::new("reverse", "no whole address: the recursors answer it")
+            Rule::new("reverse", "not a complete address: the recursors answer it")
         }
         ZoneMatch::Reverse(zone) => {
             reverse_name(settings, worker_state, state.is_some(), name, zone)
@@ -192,7 +192,7 @@ pub(super) async fn run_prepared_query(rule: &mut Rule, settings: &Settings, ups
         .execute_prepared(&call, clock::now() + UPSTREAM_TIMEOUT)
         .await
     {
-        Err(_) => format!("no server runs the prepared query {name:?}"),
+        Err(_) => format!("no server could execute the prepared query {name:?}"),
         Ok(None) => format!("no prepared query or template has the name {name:?}"),
         Ok(Some(selected)) => {
             let service = selected.service.as_ref().map_or("", |name| name.as_str());
@@ -413,9 +413,9 @@ fn reverse_name(
             rule(meaning).with_node_ttl(settings)
         }
         None if settings.has_recursors() => rule(format!(
-            "{ip}, which no node and no instance has: the recursors answer it"
+            "{ip}, which belongs to no node or instance: the recursors answer it"
         )),
-        None => negative(&format!("{ip}, which no node and no instance has")),
+        None => negative(&format!("{ip}, which belongs to no node or instance")),
     }
 }
 

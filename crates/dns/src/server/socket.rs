@@ -363,7 +363,10 @@ pub(crate) mod system {
 
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
         let stamps = setsockopt(socket, sockopt::ReceiveTimestampns, &true);
-        super::warn_if_unsupported("receive time stamps, by which DNS sheds overload", stamps);
+        super::warn_if_unsupported(
+            "receive timestamps, which DNS needs for load shedding",
+            stamps,
+        );
         // A wildcard socket must learn each query's destination, to reply from that address.
         if address.ip().is_unspecified() {
             if address.is_ipv6() {

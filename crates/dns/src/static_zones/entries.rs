@@ -86,7 +86,8 @@ pub(super) fn for_each(
 fn decode_line(bytes: &[u8], line: usize) -> Result<&str, ZoneFileError> {
     let length = bytes.len();
     if length > MAX_LINE_BYTES {
-        let reason = format!("line {line} has {length} bytes, at most {MAX_LINE_BYTES} are read");
+        let reason =
+            format!("line {line} has {length} bytes, at most {MAX_LINE_BYTES} are allowed");
         return Err(ZoneFileError::at(line, reason));
     }
     str::from_utf8(bytes).map_err(|_| ZoneFileError::at(line, "the line is not UTF-8"))
@@ -105,7 +106,7 @@ fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
     let (word, after) = text.split_at(length);
     // hickory does not support escapes outside quotes, and would split the word here.
     if word.ends_with('\\') {
-        return Err("a word with an escaped blank, semicolon or parenthesis needs quotes");
+        return Err("a word with an escaped space, semicolon or parenthesis needs quotes");
     }
     *rest = after;
     Ok(Some(word))

@@ -178,7 +178,7 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
     };
     let size = std::fs::metadata(path).map_err(read_error(path))?.len();
     if size > MAX_FILE_BYTES {
-        let reason = format!("{size} bytes long, at most {MAX_FILE_BYTES} are read");
+        let reason = format!("{size} bytes long, at most {MAX_FILE_BYTES} are allowed");
         return Err(invalid(ZoneFileError::whole_file(reason)));
     }
     let origin = origin_of(path)
@@ -191,7 +191,7 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
 
 fn origin_of(path: &Path) -> Result<Name, String> {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
-    let stem = stem.ok_or("its name is not text")?;
+    let stem = stem.ok_or("the file name is not valid UTF-8")?;
     let mut origin = Name::from_str(stem)
         .map_err(|error| format!("{stem:?} is not a domain name: {error}"))?
         .to_lowercase();

@@ -19,7 +19,7 @@ use super::entries::{self, Entry, ZoneFileError};
 use super::zone::Zone;
 
 /// The error for a first record that starts with whitespace.
-pub(super) const NO_NAME: &str = "the first record has no name: its line begins with a blank";
+pub(super) const NO_NAME: &str = "the first record has no name: its line starts with whitespace";
 
 /// The error for a first record without a TTL.
 pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before it";
@@ -225,7 +225,7 @@ fn max_fields(record_type: RecordType) -> Option<usize> {
 fn describe_error(error: &ParseError) -> String {
     match error {
         ParseError::MissingToken(field) => format!("{field} is missing"),
-        ParseError::ParseTime(word) => format!("{word:?} is not a number of 32 bits"),
+        ParseError::ParseTime(word) => format!("{word:?} is not a 32-bit number"),
         ParseError::ParseInt(error) => format!("bad number: {error}"),
         ParseError::UnsupportedRecordType(_) => "the type is not supported".to_owned(),
         ParseError::AddrParse(error) => error.to_string(),

@@ -155,7 +155,7 @@ impl Summary {
             // Warn only when a service first exceeds the limit, not on every transfer.
             if built.omitted > 0 && before.omitted == 0 {
                 tracing::warn!(
-                    "zone transfers leave out {} instances of {name}: a name has at most {} records of \
+                    "zone transfers omit {} instances of {name}: a name has at most {} records of \
                      one type (dns_config.transfer.max_records_per_type)",
                     built.omitted,
                     content.origin.settings.max_records,

@@ -148,13 +148,15 @@ impl Primary {
         let query_type = request.queries.first().map(|it| it.query_type);
         let is_udp = received.transport == Transport::Udp;
         let reject = |code, reason: &str| {
-            self.record_rejection(format_args!("{client} is refused the zone: {reason}"));
+            self.record_rejection(format_args!(
+                "{client} was denied a zone transfer: {reason}"
+            ));
             Plan::Fail(code)
         };
         if let Some(error) = signer.and_then(Signer::error) {
             return reject(
                 ResponseCode::NotAuth,
-                &format!("its signature fails with {error:?}"),
+                &format!("its signature failed verification with {error:?}"),
             );
         }
         // The SOA is public, since anyone can query it; only transfers are restricted.

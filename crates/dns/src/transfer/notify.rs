@@ -75,9 +75,9 @@ impl Primary {
             let answer = timeout(RESPONSE_TIMEOUT, exchange(from, to, &soa, settings)).await;
             let (outcome, failure) = match answer {
                 Ok(Ok(ResponseCode::NoError)) => ("accepted", None),
-                Ok(Ok(code)) => ("refused", Some(format!("it answers \"{code}\""))),
+                Ok(Ok(code)) => ("refused", Some(format!("it responded with \"{code}\""))),
                 Ok(Err(error)) => ("unanswered", Some(error.to_string())),
-                Err(_) => ("unanswered", Some("it does not answer".to_owned())),
+                Err(_) => ("unanswered", Some("no response".to_owned())),
             };
             self.0.metrics.notifies.with([outcome]).inc();
             // Log only transitions, so that a dead secondary does not flood the log.

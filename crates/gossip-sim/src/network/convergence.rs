@@ -10,7 +10,7 @@ impl Network {
         let own = |member: &Member| {
             let incarnation = member.swim.find(&member.swim.own().name).map(|(.., i)| i);
             // Incarnations start at 1, and in the simulator only a refutation raises them.
-            u64::from(incarnation.expect("each knows itself")) - 1
+            u64::from(incarnation.expect("every member knows itself")) - 1
         };
         self.members.iter().map(own).sum()
     }
@@ -51,7 +51,11 @@ impl Network {
                 let running = self.members[index].running;
                 if !is_correct(index, state, running) {
                     let (own, name) = (&member.swim.own().name, &node.name);
-                    let what = if running { "runs" } else { "does not run" };
+                    let what = if running {
+                        "is running"
+                    } else {
+                        "is not running"
+                    };
                     return Err(format!("{own} sees {name}, which {what}, as {state:?}"));
                 }
             }

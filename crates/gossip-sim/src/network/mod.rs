@@ -262,7 +262,7 @@ impl Network {
             match condition(self) {
                 Ok(()) => return Ok(self.now.saturating_sub(start)),
                 Err(error) if self.now.saturating_sub(start) >= limit => {
-                    return Err(format!("after {limit:?} still: {error}"));
+                    return Err(format!("timed out after {limit:?}: {error}"));
                 }
                 Err(_) => self.run_for(step),
             }
@@ -423,7 +423,7 @@ impl Network {
         let mut actions = std::mem::take(&mut self.actions);
         (member.swim)
             .handle(self.now, input, &mut member.delegate, &mut actions)
-            .expect("everybody may join");
+            .expect("the simulated delegate admits every node");
         let lost = std::mem::take(&mut member.delegate.new_deaths);
         for result in std::mem::take(&mut member.delegate.reachability) {
             self.apply_reachability(result);
@@ -512,7 +512,7 @@ impl Network {
         }
         let message = StreamMessage::decode(bytes).expect("a sent message decodes");
         let StreamMessage::PushPull(remote) = message else {
-            panic!("an exchange is expected");
+            panic!("expected a push/pull");
         };
         let from = address_of(from);
         self.handle(to, Input::PushPull { from, remote });

@@ -22,7 +22,7 @@ const KEY_RESPONSE: u8 = 8;
 
 /// The response to a keyring query is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("answer to a key query is malformed: {0}")]
+#[error("response to a key query is malformed: {0}")]
 pub struct KeyResponseError(MessageError);
 
 impl<E: Into<MessageError>> From<E> for KeyResponseError {

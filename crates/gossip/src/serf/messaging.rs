@@ -263,7 +263,7 @@ impl SerfLayer {
         let bytes = self.encode_response(query, payload.is_none(), payload.unwrap_or_default());
         if bytes.len() > self.config.max_query_bytes {
             let (bytes, limit) = (bytes.len(), self.config.max_query_bytes);
-            tracing::warn!("answer to a query has {bytes} bytes, at most {limit} are sent");
+            tracing::warn!("dropping a query response of {bytes} bytes: the limit is {limit}");
             return;
         }
         // This node sent the query, so its response skips the network.

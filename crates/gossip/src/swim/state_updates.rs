@@ -270,7 +270,7 @@ impl Swim {
         if said > limit {
             let name = record.node.name.clone();
             if self.may_log(now) {
-                tracing::warn!(node = %name, said, limit, "incarnation of {what} ignored");
+                tracing::warn!(node = %name, said, limit, "ignoring {what} message with an implausible incarnation");
             }
             return false;
         }

@@ -144,7 +144,7 @@ impl Server {
 /// malformed.
 #[expect(
     clippy::option_option,
-    reason = "read with `?`: missing is fine, broken is not"
+    reason = "callers use `?`: a missing tag is fine, a malformed one is not"
 )]
 fn parse_optional<T: std::str::FromStr>(tags: &Tags, name: &str) -> Option<Option<T>> {
     match tags.get(name) {

@@ -110,7 +110,7 @@ impl StreamCodec {
 pub(crate) struct StreamContent {
     #[deref(forward)]
     bytes: Vec<u8>,
-    #[expect(dead_code, reason = "gives back its share when it is dropped")]
+    #[expect(dead_code, reason = "releases its share of the budget on drop")]
     share: BudgetShare,
 }
 

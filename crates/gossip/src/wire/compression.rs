@@ -157,7 +157,7 @@ impl Decompressor {
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
                 // No progress despite free space means that the input ended before its end code.
-                _ => return Err(MessageError("compressed data is cut")),
+                _ => return Err(MessageError("compressed data is truncated")),
             }
         }
     }

@@ -134,7 +134,7 @@ impl From<ReadError> for MessageError {
     fn from(error: ReadError) -> Self {
         Self(match error {
             ReadError::Truncated => "message ends inside a value",
-            ReadError::Type { .. } => "value of another type",
+            ReadError::Type { .. } => "value has the wrong type",
             ReadError::Range => "number out of range",
             ReadError::Utf8 => "text is not UTF-8",
             ReadError::Limit { .. } => "value is longer than the limit",

@@ -29,7 +29,7 @@ pub struct WireSettings {
 #[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// The label does not match this pool's.
-    #[error("label differs")]
+    #[error("label does not match")]
     Label,
     /// No key decrypts it.
     #[error("no installed key decrypts it")]
@@ -188,7 +188,7 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     };
     let (checksum, content) = content
         .split_first_chunk()
-        .ok_or(DropReason::Malformed("checksum is cut"))?;
+        .ok_or(DropReason::Malformed("checksum is truncated"))?;
     if u32::from_be_bytes(*checksum) != crc32fast::hash(content) {
         return Err(DropReason::Checksum);
     }
@@ -232,7 +232,7 @@ fn open_compound(
     mut decompression: Option<&mut Decompression>,
     handle: &mut dyn FnMut(Message<'_>),
 ) -> Result<(), DropReason> {
-    const TABLE: DropReason = DropReason::Malformed("lengths of a compound are cut");
+    const TABLE: DropReason = DropReason::Malformed("lengths of a compound are truncated");
     let (parts, body) = body.split_first().ok_or(TABLE)?;
     let (lengths, mut bodies) = body
         .split_at_checked(2 * usize::from(*parts))
@@ -242,7 +242,9 @@ fn open_compound(
     for length in lengths {
         let length = u16::from_be_bytes(*length).into();
         let Some((part, rest)) = bodies.split_at_checked(length) else {
-            return outcome.and(Err(DropReason::Malformed("parts of a compound are cut")));
+            return outcome.and(Err(DropReason::Malformed(
+                "parts of a compound are truncated",
+            )));
         };
         bodies = rest;
         // `and` keeps the first error, while its argument still decodes the remaining parts.

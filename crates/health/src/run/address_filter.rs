@@ -76,8 +76,8 @@ impl AddressFilter {
         addresses.retain(|address| self.is_allowed(address.ip()));
         match first {
             Some(address) if addresses.is_empty() => Err(format!(
-                "dial tcp {address}: checks do not reach link-local addresses and metadata services \
-                 of clouds, unless {ALLOW_KEY} has their network"
+                "dial tcp {address}: checks may not connect to link-local addresses or cloud metadata services \
+                 unless {ALLOW_KEY} includes their network"
             )),
             _ => Ok(addresses),
         }

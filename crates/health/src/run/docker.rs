@@ -95,7 +95,7 @@ async fn read_json(body: Body) -> Result<Value, String> {
     let bytes = body.collect(MAX_JSON_BYTES).await;
     let bytes = bytes.map_err(|error| format!("container engine: {error}"))?;
     serde_json::from_slice(&bytes)
-        .map_err(|error| format!("cannot read the container engine's answer: {error}"))
+        .map_err(|error| format!("cannot parse the container engine's response: {error}"))
 }
 
 /// Decodes the engine's multiplexed output. Each frame has an 8-byte header: the first byte selects

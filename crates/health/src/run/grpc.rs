@@ -72,7 +72,7 @@ async fn read_response(response: ResponseFuture) -> Result<u64, String> {
     let (head, mut body) = response.await.map_err(to_message)?.into_parts();
     if head.status != StatusCode::OK {
         return Err(format!(
-            "the server answers with HTTP status {}",
+            "the server responded with HTTP status {}",
             head.status
         ));
     }
@@ -82,7 +82,7 @@ async fn read_response(response: ResponseFuture) -> Result<u64, String> {
     while let Some(data) = body.data().await {
         let data = data.map_err(to_message)?;
         if bytes.len() + data.len() > MAX_RESPONSE_BYTES {
-            return Err(format!("the answer has over {MAX_RESPONSE_BYTES} bytes"));
+            return Err(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes"));
         }
         bytes.extend_from_slice(&data);
         // This fails only when releasing more than was received.

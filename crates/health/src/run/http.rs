@@ -157,7 +157,7 @@ impl CheckRequest {
     fn new(check: &HttpCheck) -> Result<Self, String> {
         let url = Url::parse(&check.url).map_err(|error| error.to_string())?;
         let method = Method::from_bytes(check.method.as_bytes())
-            .map_err(|_| "the method has characters that no method may have".to_owned())?;
+            .map_err(|_| "the method contains invalid characters".to_owned())?;
         Ok(Self {
             method,
             headers: build_headers(check, &url)?,
@@ -216,7 +216,7 @@ impl CheckRequest {
 /// Builds the headers: the check's own, plus defaults for those it does not set.
 fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
-    let invalid = |name: &str| format!("header {name:?} has characters that no header may have");
+    let invalid = |name: &str| format!("header {name:?} contains invalid characters");
     for (name, values) in &check.header {
         let key: HeaderName = name.parse().map_err(|_| invalid(name))?;
         // A custom framing header could contradict the body that is actually sent.

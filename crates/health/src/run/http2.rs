@@ -46,7 +46,7 @@ pub(super) async fn ping(
     // The connection closes when its last sender is dropped.
     let (_sender, mut connection) = open(run, &parsed, security).await.map_err(dial_error)?;
     let pinger = connection.ping_pong();
-    let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection has no room for a ping")?;
+    let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
     let pong = drive(pinger.ping(h2::Ping::opaque()), connection);
     let pong = run
         .await_response(pong.map_err(|error| error.to_string()))

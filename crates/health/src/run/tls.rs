@@ -130,7 +130,7 @@ impl CheckTls {
             TrustRoots::System => store = system_roots().unwrap_or(store),
         }
         if store.is_empty() {
-            return Err("tls: the system names no authority to trust".to_owned());
+            return Err("tls: no trusted CAs on this system".to_owned());
         }
         Ok(store)
     }

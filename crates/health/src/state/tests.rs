@@ -152,7 +152,7 @@ fn runs_until(check: &mut CheckMachine, start: Instant, end: u64, takes: u64) ->
         if check.next_deadline().is_some_and(|at| at <= now)
             && check.handle(now, CheckInput::Timer).run.is_some()
         {
-            assert_eq!(ends, None, "no two runs at a time");
+            assert_eq!(ends, None, "runs must not overlap");
             started.push(second);
             ends = Some(second + takes);
         }

@@ -17,7 +17,7 @@ impl ProcessGroup {
     pub(super) fn command(args: &[String]) -> io::Result<Command> {
         let (name, rest) = args
             .split_first()
-            .ok_or_else(|| io::Error::other("no program is given"))?;
+            .ok_or_else(|| io::Error::other("no program specified"))?;
         let mut command = Command::new(name);
         command.args(rest).process_group(0);
         Ok(command)

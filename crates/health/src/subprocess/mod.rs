@@ -94,7 +94,7 @@ impl Subprocess {
     /// The reason, in Go's wording, which operators match on.
     pub fn spawn(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
         let [name, ..] = args else {
-            return Err("no program is given".to_owned());
+            return Err("no program specified".to_owned());
         };
         let to_error = |error: io::Error| {
             // Only a bare name is looked up in `$PATH`.

@@ -285,7 +285,10 @@ fn require_success(results: &[PoolKeys], list_successes: bool) -> Result<(), Api
         .map(PoolKeys::pool_name)
         .collect();
     if list_successes && !succeeded.is_empty() {
-        text = format!("{text}The change is made in: {}\n", succeeded.join(", "));
+        text = format!(
+            "{text}The change was applied in: {}\n",
+            succeeded.join(", ")
+        );
     }
     Err(ApiError::internal(text))
 }

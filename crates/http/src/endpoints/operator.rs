@@ -172,7 +172,7 @@ fn not_a_server_message(members: &[Member]) -> String {
     let alive = servers.filter(|server| server.status == MemberStatus::Alive);
     let suggested = alive.map(|server| format!("{} ({})", server.name, server.address.ip()));
     let suggested: Vec<_> = suggested.take(MAX_SUGGESTED_SERVERS).collect();
-    let message = "this agent is a client and does not know: ask a server";
+    let message = "this agent is a client: send the request to a server";
     match suggested.as_slice() {
         [] => message.to_owned(),
         suggested => format!("{message}, such as {}", suggested.join(", ")),

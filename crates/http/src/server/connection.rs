@@ -28,7 +28,7 @@ const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The response to a client whose header timed out (RFC 9110 §15.5.9).
 const HEADER_TIMEOUT_RESPONSE: &[u8] =
     b"HTTP/1.1 408 Request Timeout\r\nContent-Type: text/plain; charset=utf-8\r\n\
-    Connection: close\r\nContent-Length: 41\r\n\r\nrequest header did not arrive in its time";
+    Connection: close\r\nContent-Length: 37\r\n\r\nrequest header did not arrive in time";
 
 /// The phase of a connection: idle, reading a header, receiving a body or serving a request.
 #[derive(Debug)]

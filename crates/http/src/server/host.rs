@@ -100,7 +100,7 @@ impl HostPolicy {
             if sites.all(|site| site == "same-origin" || site == "none") {
                 return Ok(());
             }
-            let text = "a web page of another site may only read";
+            let text = "cross-site requests from web pages may only read";
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));
         }
         // Without Fetch Metadata, fall back to the `Origin` header.
@@ -110,7 +110,7 @@ impl HostPolicy {
             Some(origin) => Err(ApiError::new(
                 StatusCode::FORBIDDEN,
                 format!(
-                    "a web page of {} may only read, unless http_config.allowed_hosts has its host",
+                    "a web page from {} may only read, unless its host is in http_config.allowed_hosts",
                     quote_truncated(&String::from_utf8_lossy(origin.as_bytes()))
                 ),
             )),
@@ -143,9 +143,11 @@ fn request_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> 
     let field = match (fields.next(), fields.next()) {
         // `Host` is optional before HTTP/1.1.
         (None, _) if request.version() < Version::HTTP_11 => return Ok(None),
-        (None, _) => return Err(ApiError::bad_request("request has no Host field")),
+        (None, _) => return Err(ApiError::bad_request("request has no Host header")),
         (Some(field), None) => field,
-        (Some(_), Some(_)) => return Err(ApiError::bad_request("request has several Host fields")),
+        (Some(_), Some(_)) => {
+            return Err(ApiError::bad_request("request has several Host headers"));
+        }
     };
     // The host of an absolute-form target takes precedence (RFC 9112 §3.2.2). An empty `Host` names
     // no host.

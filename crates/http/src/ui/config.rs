@@ -25,10 +25,10 @@ fn path(field: &mut Field<'_>) -> Option<String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/".contains(&byte);
     match segments.first() {
         _ if !text.bytes().all(is_allowed) => {
-            field.reject("a path may have letters, digits, '-', '_' and '/'")
+            field.reject("the path may contain only letters, digits, '-', '_' and '/'")
         }
         // Either would collide with the API's routes.
-        None | Some(&"v1") => field.reject("the path must be neither / nor below /v1/"),
+        None | Some(&"v1") => field.reject("the path must not be / or under /v1/"),
         Some(_) => Some(format!("/{}/", segments.join("/"))),
     }
 }

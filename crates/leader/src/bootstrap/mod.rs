@@ -83,12 +83,12 @@ fn decide(
     if local.bootstrap {
         // This may be a rebuilt host. Bootstrapping before the join would create a second cluster.
         if others.is_empty() && local.has_join_addresses && discovering {
-            return Decision::Wait("the servers that it is to join".to_owned());
+            return Decision::Wait("the servers at the join addresses".to_owned());
         }
         return check_peers(&others, responses).unwrap_or(Decision::Bootstrap(alone));
     }
     if local.bootstrap_expect == 0 {
-        return Decision::Wait("a server of the cluster to take this one in".to_owned());
+        return Decision::Wait("a cluster leader to add this server".to_owned());
     }
     if let Some(conflict) = find_config_conflict(local, &others) {
         return Decision::Misconfigured(conflict);
@@ -122,11 +122,11 @@ fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<
             let theirs = other.expect;
             Some(format!(
                 "{name} has bootstrap_expect {theirs}, this server {expected}: all servers must \
-                 have the same"
+                 use the same value"
             ))
         } else if other.bootstrap {
             Some(format!(
-                "{name} has bootstrap set, so that it leads a cluster of its own: this server does \
+                "{name} has bootstrap set, so it leads its own cluster: this server will \
                  not bootstrap one with bootstrap_expect {expected}"
             ))
         } else {
@@ -148,12 +148,12 @@ fn check_peers(
     };
     if let Some(member) = find_in_state(PeerState::InCluster) {
         let name = &member.peer.name;
-        let text = format!("the cluster of {name} to take this server in");
+        let text = format!("the cluster of {name} to add this server");
         return Some(Decision::Wait(text));
     }
     if let Some(unreachable) = find_in_state(PeerState::Unreachable) {
         let Peer { name, address } = &unreachable.peer;
-        let text = format!("{name} to say at {address} whether it is in a cluster");
+        let text = format!("{name} at {address} to report whether it is in a cluster");
         return Some(Decision::Wait(text));
     }
     let unqueried = others
@@ -167,7 +167,7 @@ pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Ra
     if raft.status().is_initialized() {
         if local.bootstrap || local.bootstrap_expect > 0 {
             tracing::info!(
-                "this server is in a cluster already: bootstrap and bootstrap_expect are ignored"
+                "this server is already in a cluster: bootstrap and bootstrap_expect are ignored"
             );
         }
         return;

@@ -7,7 +7,11 @@ fn final_decision(own: &LocalServer, members: &[Member], answer: PeerState) -> D
     let mut responses = BTreeMap::new();
     loop {
         match decide(own, members, &Status::default(), &responses, false) {
-            Decision::Query(id, _) => assert_eq!(responses.insert(id, answer), None, "asked once"),
+            Decision::Query(id, _) => assert_eq!(
+                responses.insert(id, answer),
+                None,
+                "each peer is queried once"
+            ),
             decision => return decision,
         }
     }
@@ -48,7 +52,7 @@ fn bootstrap_server_first_looks_for_join_targets() {
         let responses = BTreeMap::from([(id(2), responses)]);
         decide(&own, members, &Status::default(), &responses, early)
     };
-    assert_waits_for(&early(&[], PeerState::NoCluster, true), "it is to join");
+    assert_waits_for(&early(&[], PeerState::NoCluster, true), "join addresses");
     assert_eq!(
         early(&[], PeerState::NoCluster, false),
         bootstrap_with(&[1])
@@ -59,7 +63,10 @@ fn bootstrap_server_first_looks_for_join_targets() {
             &early(&others, PeerState::InCluster, soon),
             "the cluster of s2",
         );
-        assert_waits_for(&early(&others, PeerState::Unreachable, soon), "s2 to say");
+        assert_waits_for(
+            &early(&others, PeerState::Unreachable, soon),
+            "to report whether",
+        );
         assert_eq!(
             early(&others, PeerState::NoCluster, soon),
             bootstrap_with(&[1])
@@ -116,7 +123,7 @@ fn bootstrap_expect_on_one_server_is_enough() {
     for number in [1, 2] {
         assert_waits_for(
             &final_decision(&local_server(number, 0), &members, PeerState::NoCluster),
-            "take this one in",
+            "leader to add this server",
         );
     }
 }
@@ -191,7 +198,7 @@ fn existing_cluster_prevents_bootstrap() {
 fn unreachable_peer_delays_bootstrap() {
     let members = [server(1, 3), server(2, 3), server(3, 3)];
     let decision = final_decision(&local_server(1, 3), &members, PeerState::Unreachable);
-    assert_waits_for(&decision, "s2 to say at 10.0.0.2:8300");
+    assert_waits_for(&decision, "s2 at 10.0.0.2:8300 to report");
 }
 
 #[tokio::test(start_paused = true)]

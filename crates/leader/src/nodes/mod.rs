@@ -195,8 +195,8 @@ impl<M: MemberSource> Reconciler<M> {
         }
         if just_isolated {
             tracing::warn!(
-                "this server leads others, but hears none of the LAN pool: until it does, nobody counts \
-                 as failed (does its port get through, over TCP and UDP?)"
+                "this server is the leader but hears no member of the LAN pool: until it does, none is marked \
+                 as failed (is the gossip port open for TCP and UDP?)"
             );
         }
         // While isolated, the list is incomplete, so a missing member proves nothing.
@@ -212,8 +212,8 @@ impl<M: MemberSource> Reconciler<M> {
         self.propose(&plan.operations).await?;
         for entry in &removed {
             tracing::info!(
-                "node {} is removed from the catalog with its {} services: its agent is no member any \
-                 more",
+                "removed node {} and its {} services from the catalog: its agent is no longer a \
+                 member",
                 entry.node.name,
                 entry.instances().count()
             );

@@ -229,7 +229,9 @@ impl Planner<'_> {
             return;
         }
         let wanted = service(member);
-        let id_of_service = SERVERS_SERVICE.parse().expect("the id is short");
+        let id_of_service = SERVERS_SERVICE
+            .parse()
+            .expect("the constant is a valid service ID");
         let stored = entry
             .instance(&id_of_service)
             .map(|stored| &*stored.service);

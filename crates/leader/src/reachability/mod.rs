@@ -228,8 +228,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         for (node, unreachable) in marks {
             if *unreachable {
                 tracing::info!(
-                    "node {node} is marked unreachable: its agent does not respond. Its services are answered \
-                     only where there are no others"
+                    "node {node} is marked unreachable: its agent does not respond. Its instances are returned \
+                     only for services that have no other healthy ones"
                 );
             } else {
                 tracing::info!("node {node} is no longer marked unreachable");

@@ -61,7 +61,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             } = &*status;
             // No other change is allowed until the joint configuration has been left.
             if status.joint_consensus {
-                let reason = "the change that another leader had begun is finished";
+                let reason = "completing the membership change of a previous leader";
                 apply_change(raft, MembershipChange::LeaveJoint, reason).await;
                 tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
                 continue;
@@ -155,11 +155,13 @@ async fn apply_change(raft: &Raft, change: MembershipChange, reason: &str) -> bo
             true
         }
         Ok(Err(error)) => {
-            tracing::warn!("servers: a change failed and is tried again ({reason}): {error}");
+            tracing::warn!("servers: membership change failed, retrying ({reason}): {error}");
             false
         }
         Err(_) => {
-            tracing::warn!("servers: not committed within {CHANGE_TIMEOUT:?} that {reason}");
+            tracing::warn!(
+                "servers: membership change not committed within {CHANGE_TIMEOUT:?} ({reason})"
+            );
             false
         }
     }

@@ -176,15 +176,15 @@ impl Planner<'_> {
                     let free = identity.relation == ClusterRelation::NoCluster && !server.voter;
                     if !(proven || free) {
                         plan.rejected.push(format!(
-                            "{name} keeps its place at {old_address}: what answers at {address} cannot \
+                            "{name} stays at {old_address}: the server at {address} cannot \
                              prove that it is this server. If its log is lost, remove it with \
-                             `herald operator raft remove-peer -id={}`; it then enters as new",
+                             `herald operator raft remove-peer -id={}`; it then joins as a new server",
                             seen.id
                         ));
                         continue;
                     }
                 }
-                let text = format!("{name} is at {address} now, it was at {old_address}");
+                let text = format!("{name} moved from {old_address} to {address}");
                 return Some((MembershipChange::Update(server.id, seen.peer.clone()), text));
             }
         }
@@ -269,9 +269,9 @@ impl Planner<'_> {
         });
         dead.truncate(surplus);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
-        let (verb, left) = (if surplus == 1 { "goes" } else { "go" }, count - surplus);
+        let (verb, left) = (if surplus == 1 { "is" } else { "are" }, count - surplus);
         let text = format!(
-            "{names} {verb}, dead: {left} servers vote now, of which {} must be alive",
+            "{names} {verb} dead and removed: {left} voters remain, of which {} must be alive",
             left / 2 + 1
         );
         let ids = dead.iter().map(|server| server.id);
@@ -299,7 +299,7 @@ impl Planner<'_> {
         let mut learners = self.servers.iter().filter(|server| !server.voter);
         let server = learners.find(|it| self.silent_for(it.id) >= LEARNER_TIMEOUT)?;
         let Peer { name, address } = &server.peer;
-        let text = format!("{name} is removed: it has not answered at {address} for a minute");
+        let text = format!("{name} is removed: it has not responded at {address} for a minute");
         Some((MembershipChange::Remove([server.id].into()), text))
     }
 
@@ -313,8 +313,8 @@ impl Planner<'_> {
             let Peer { name, address } = &seen.peer;
             if self.own.bootstrap && seen.bootstrap {
                 plan.rejected.push(format!(
-                    "{name} is not added: it has bootstrap set, as this server has, so that each \
-                     leads a cluster of its own; only one may have it"
+                    "{name} is not added: it has bootstrap set, like this server, so each \
+                     leads its own cluster; set it on only one server"
                 ));
                 continue;
             }
@@ -325,7 +325,7 @@ impl Planner<'_> {
                 if self.silent_for(old.id).is_zero() {
                     plan.rejected.push(format!(
                         "{name} at {address} is not added: the server with id {} has its name, \
-                         and answers at {}",
+                         and responds at {}",
                         old.id, old.peer.address
                     ));
                 }
@@ -337,8 +337,8 @@ impl Planner<'_> {
                 if matches!(result, Some(ProbeResult::NoResponse(probe_results)) if *probe_results >= WARN_AFTER_FAILED_PROBES)
                 {
                     plan.rejected.push(format!(
-                        "{name} is not added: it does not answer at {address}; is TCP let through \
-                         there?"
+                        "{name} is not added: it does not respond at {address}; is that TCP port \
+                         open?"
                     ));
                 }
                 continue;
@@ -349,9 +349,9 @@ impl Planner<'_> {
                 identity.relation == ClusterRelation::SameCluster && identity.peer == seen.peer;
             if !is_returning && identity.relation != ClusterRelation::NoCluster {
                 plan.rejected.push(format!(
-                    "{name} at {address} is not added: it has the log of another cluster. If it \
-                     is to be a part of this one, stop it, move the directory `raft` of its data \
-                     directory away, and start it again"
+                    "{name} at {address} is not added: it has the log of another cluster. To add \
+                     it to this one, stop it, move `raft` out of its data \
+                     directory, and start it again"
                 ));
                 continue;
             }
@@ -392,7 +392,7 @@ impl Planner<'_> {
         }
         let names = stable.iter().map(|server| &*server.peer.name).join(" and ");
         let verb = if wanted == 1 { "has" } else { "have" };
-        let text = format!("{names} {verb} caught up: votes from now on");
+        let text = format!("{names} {verb} caught up: promoted to voter");
         let ids = stable.iter().map(|server| server.id);
         Some((MembershipChange::Promote(ids.collect()), text))
     }

@@ -141,7 +141,7 @@ impl Core {
             let id = service.id.clone();
             // Remove first, or the map would keep the earlier spelling of the ID.
             if plan.services.remove(&id).is_some() {
-                tracing::warn!(service = %id, "{location}: this service is defined more than once, the last definition counts");
+                tracing::warn!(service = %id, "{location}: this service is defined more than once, using the last definition");
             }
             plan.services.insert(id, (Arc::new(service), checks));
         }
@@ -191,7 +191,7 @@ impl Core {
                 (id, check) = with_location(location, assigned.map_err(RegisterError::Id))?;
             }
             if plan.checks.remove(&id).is_some() {
-                tracing::warn!(check = %id, "{location}: this check is defined more than once, the last definition counts");
+                tracing::warn!(check = %id, "{location}: this check is defined more than once, using the last definition");
             }
             plan.checks.insert(id, check);
         }

@@ -158,7 +158,7 @@ impl Core {
 }
 
 fn node_maintenance_check(reason: Option<&str>) -> MaintenanceCheck {
-    let id = NODE_MAINTENANCE.parse().expect("the id is short");
+    let id = NODE_MAINTENANCE.parse().expect("the ID is valid");
     let check =
         reason.map(|reason| maintenance_definition("node", "Node Maintenance Mode", reason));
     (id, check)

@@ -178,7 +178,7 @@ impl Core {
     /// Validates a standalone check. Returns it keyed by its ID, together with its service.
     #[expect(
         clippy::type_complexity,
-        reason = "the checks of a registration, and its service"
+        reason = "an alias for this tuple would not be clearer"
     )]
     fn validate_standalone_check(
         &self,
@@ -383,7 +383,7 @@ impl Core {
                 Box::default(),
             ),
         };
-        #[expect(clippy::single_match_else, reason = "both are the same step")]
+        #[expect(clippy::single_match_else, reason = "both arms are equally important")]
         match self.machines.get_mut(&id) {
             Some(machine) => {
                 machine.redefine(now, limits);

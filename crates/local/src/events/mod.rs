@@ -117,7 +117,7 @@ fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
     let state = local.state();
     let services = state.services().map(AsRef::as_ref);
     if !filters.matches_agent(local.node_name().as_str(), services) {
-        tracing::debug!(name = %event.name, id = %event.id, "an event is not for this agent");
+        tracing::debug!(name = %event.name, id = %event.id, "ignoring an event whose filters do not match this agent");
         return None;
     }
     tracing::debug!(name = %event.name, id = %event.id, "new event");

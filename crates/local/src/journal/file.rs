@@ -133,7 +133,7 @@ impl Journal {
     /// Fails if they cannot be written. None of them is then valid.
     pub(super) fn append(&mut self, lines: &[Vec<Record>]) -> Result<(), FileError> {
         if self.poisoned {
-            let source = io::Error::other("an earlier write has left it in an unknown state");
+            let source = io::Error::other("an earlier write left the file in an unknown state");
             return Err(FileError::new("write", &self.path, source));
         }
         // Encode everything first, so that the batch takes one write and one sync.

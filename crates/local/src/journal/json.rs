@@ -37,7 +37,8 @@ impl ObjectWriter<'_> {
 
     /// Writes a member.
     pub(super) fn required(&mut self, key: &str, value: impl Serialize) {
-        serde_json::to_writer(self.key(key), &value).expect("records hold no maps");
+        serde_json::to_writer(self.key(key), &value)
+            .expect("records contain no maps, so they always serialize");
     }
 
     /// Writes a member unless it has its default value.

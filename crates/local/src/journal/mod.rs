@@ -72,7 +72,7 @@ pub enum OpenError {
     },
     /// A later version of herald wrote the file.
     #[error(
-        "{} has version {version}, this herald knows {known}: start the herald that wrote it, or move the file away",
+        "{} has version {version}, but this build supports only {known}: run the release that wrote it, or move the file away",
         .path.display()
     )]
     Newer {

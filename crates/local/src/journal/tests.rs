@@ -156,7 +156,10 @@ fn later_version_is_rejected_and_left_unchanged() {
     data_dir.edit_registrations(|bytes| *bytes = text.into());
     let error = JournalFiles::open(&data_dir.0).unwrap_err().to_string();
     let path = data_dir.registrations();
-    let expected = format!("{} has version 2, this herald knows 1", path.display());
+    let expected = format!(
+        "{} has version 2, but this build supports only 1",
+        path.display()
+    );
     assert!(error.starts_with(&expected), "{error}");
     assert_eq!(fs::read_to_string(path).unwrap(), text);
 }

@@ -169,7 +169,7 @@ async fn eventually(mut condition: impl FnMut() -> bool) {
     };
     tokio::time::timeout(timeout, met)
         .await
-        .expect("the condition is met in time");
+        .expect("timed out waiting for the condition");
 }
 
 fn node(name: &str) -> Node {

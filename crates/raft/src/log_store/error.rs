@@ -24,7 +24,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// A newer build wrote the log.
-    #[error("the log {path} has format {found}, this build knows {FORMAT}: start a newer build")]
+    #[error("the log {path} has format {found}, this build supports {FORMAT}: start a newer build")]
     NewerFormat {
         /// The file.
         path: PathBuf,

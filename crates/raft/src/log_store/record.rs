@@ -44,13 +44,13 @@ pub(super) enum RecordError {
         computed: u32,
     },
     /// The value is truncated.
-    #[error("it ends after {0} bytes")]
+    #[error("truncated after {0} bytes")]
     Truncated(usize),
     /// The value has trailing bytes.
-    #[error("{0} bytes follow its end")]
+    #[error("{0} trailing bytes")]
     TrailingBytes(usize),
     /// A newer build wrote the value.
-    #[error("format is {0}, this build knows {FORMAT}")]
+    #[error("format is {0}, this build supports {FORMAT}")]
     Format(u16),
     /// A field has an invalid value.
     #[error("{field} is {value}")]
@@ -64,7 +64,7 @@ pub(super) enum RecordError {
     #[error("servers: {0}")]
     Membership(String),
     /// There are too many servers, or a name is too long, for the format.
-    #[error("{field} is {length} long, at most 65535 can be written")]
+    #[error("{field} has length {length}, but the format allows at most 65535")]
     TooLong {
         /// The name of the field.
         field: &'static str,

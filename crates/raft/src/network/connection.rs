@@ -176,8 +176,7 @@ impl Connection {
             self.pending_chunks += 1;
             // A correct sender waits for acknowledgements, so a full queue is a protocol violation.
             let queued = self.snapshot_requests.try_send(Envelope { number, body });
-            return queued
-                .map_err(|_| invalid_data("more parts of a snapshot than may be on their way"));
+            return queued.map_err(|_| invalid_data("too many snapshot chunks in flight"));
         }
         let (service, joining) = (Arc::clone(&self.service), self.peer.joining);
         let mut in_flight: InFlightRequest = Box::pin(async move {
@@ -217,7 +216,7 @@ impl Connection {
         // This server may have joined a cluster since the handshake.
         match self.service.cluster_id() {
             Some(ours) if ours == theirs => self.peer.joining = None,
-            Some(_) => return Err(invalid_data("this server has entered another cluster")),
+            Some(_) => return Err(invalid_data("this server has joined another cluster")),
             None => {}
         }
         // A pre-vote promises nothing, so it does not bind this server.
@@ -290,7 +289,7 @@ async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Respons
         }
         Request::Ping => Response::Pong,
         Request::SnapshotBegin | Request::SnapshotChunk(_) | Request::SnapshotEnd { .. } => {
-            Response::Failed("snapshots have connections of their own".to_owned())
+            Response::Failed("snapshots require a separate connection".to_owned())
         }
     })
 }

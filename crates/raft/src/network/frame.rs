@@ -192,7 +192,7 @@ pub(super) fn append_frame(
 }
 
 fn too_long(bytes: usize, limit: usize) -> io::Error {
-    let text = format!("a message of {bytes} bytes, at most {limit} are allowed");
+    let text = format!("message has {bytes} bytes, but the limit is {limit}");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
@@ -251,7 +251,7 @@ mod tests {
         let start = clock::now();
         tokio::select! {
             read = reader.next_frame() => (start.elapsed(), read.unwrap_err()),
-            () = trickle => unreachable!("it does not end"),
+            () = trickle => unreachable!("the trickle never ends"),
         }
     }
 

@@ -284,7 +284,7 @@ pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(frame) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(invalid_data(&format!(
-            "{} bytes follow a message",
+            "{} trailing bytes after a message",
             rest.len()
         ))),
         Err(error) => Err(invalid_data(&format!("invalid message: {error}"))),

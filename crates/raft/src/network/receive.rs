@@ -53,7 +53,7 @@ impl SnapshotReceiver {
                     let expected = (bytes, checksum);
                     self.finish(partial.take(), vote, meta, expected).await
                 }
-                _ => Err("no part of a snapshot".into()),
+                _ => Err("not a snapshot message".into()),
             };
             let body = received.unwrap_or_else(|text| {
                 // After any failure the sender starts over, so the partial snapshot is useless.
@@ -102,11 +102,11 @@ impl SnapshotReceiver {
         meta: SnapshotMeta,
         expected: (u64, u32),
     ) -> Result<Response, ReceiveError> {
-        let partial = partial.ok_or("an end before the beginning")?;
+        let partial = partial.ok_or("snapshot end without a transfer in progress")?;
         let actual = (partial.bytes, partial.checksum);
         if actual != expected {
             let text = format!(
-                "{} bytes with checksum {:08x} came of {} with {:08x}",
+                "received {} bytes with checksum {:08x}, expected {} with {:08x}",
                 actual.0, actual.1, expected.0, expected.1
             );
             return Err(text.into());
@@ -133,7 +133,9 @@ async fn append_chunk(
     bytes: ByteString,
 ) -> Result<Response, ReceiveError> {
     // Moved to the blocking thread, and put back only if the write succeeds.
-    let mut transfer = partial.take().ok_or("a part before the beginning")?;
+    let mut transfer = partial
+        .take()
+        .ok_or("snapshot chunk without a transfer in progress")?;
     let write = move || {
         let ByteString(bytes) = bytes;
         transfer.incoming.write_all(&bytes)?;

@@ -106,7 +106,9 @@ impl Server {
             Handshake::Supported(hello) => self.admit(&hello, peer.ip()),
             Handshake::OtherVersion(version) => Err(Rejection(
                 RejectReason::Version,
-                format!("version {version} of the Raft messages; this server speaks {VERSION}"),
+                format!(
+                    "unsupported Raft protocol version {version}; this server supports {VERSION}"
+                ),
             )),
         };
         // Send the reason, so that the caller can log why it was rejected.
@@ -184,7 +186,7 @@ impl Server {
             return Err(Rejection(RejectReason::Target, text));
         }
         if from == self.id {
-            let text = format!("{from} is this server, and no other one");
+            let text = format!("{from} is this server's own id");
             return Err(Rejection(RejectReason::Target, text));
         }
         // By address, not by the claimed id, so that a stranger cannot use up the members' permits.
@@ -195,7 +197,7 @@ impl Server {
             &self.non_members
         };
         let full = |_| {
-            let text = format!("too many connections of {address}");
+            let text = format!("too many connections from {address}");
             Rejection(RejectReason::Crowded, text)
         };
         let permit = limits.try_acquire(address).map_err(full)?;

@@ -169,9 +169,9 @@ impl Dialler {
 fn check_welcome(first: &Handshake<Welcome>, hello: &Hello) -> Result<bool, String> {
     match first {
         Handshake::OtherVersion(version) => Err(format!(
-            "that server speaks version {version} of the Raft messages, this one {VERSION}"
+            "that server uses Raft protocol version {version}, this one {VERSION}"
         )),
-        Handshake::Supported(Welcome::Rejected(reason)) => Err(format!("refused: {reason}")),
+        Handshake::Supported(Welcome::Rejected(reason)) => Err(format!("rejected: {reason}")),
         Handshake::Supported(Welcome::Accepted {
             id,
             cluster,

@@ -69,7 +69,7 @@ pub(super) fn validate_request(
         _ => {
             let (kind, purpose) = (request.as_str(), purpose.as_str());
             Err(invalid_data(&format!(
-                "a {kind} on a connection for {purpose}"
+                "{kind} request is not allowed on a {purpose} connection"
             )))
         }
     }
@@ -196,7 +196,7 @@ impl Validator {
         let (id, leader) = (self.id, vote.leader_id.node_id);
         if leader != id {
             return Err(invalid_data(&format!(
-                "server {id} speaks for server {leader}"
+                "server {id} sent the vote of server {leader}"
             )));
         }
         self.check_term(vote.leader_id.term)
@@ -227,7 +227,7 @@ pub(super) fn check_plausible(what: &str, number: u64, newest: u64, ahead: u64) 
 }
 
 fn validate_membership(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
-    let reason = "more servers than a cluster may have";
+    let reason = "a membership has too many servers";
     reject_if(servers.nodes().count() > MAX_SERVERS, reason)?;
     let sets = servers.get_joint_config();
     let is_valid =

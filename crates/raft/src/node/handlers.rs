@@ -60,17 +60,23 @@ impl PeerService for Node {
     ) -> Result<VoteResponse, NodeFailure> {
         // Before its restart, this server may have granted a lease that has not expired yet.
         if self.no_votes_until.is_some_and(|from| clock::now() < from) {
-            return Err(node_failure("this server has started just now"));
+            return Err(node_failure(
+                "this server has just started and does not vote yet",
+            ));
         }
         self.ensure_disk_space()?;
         if !self.core.vote_guard.may_vote(&request) {
-            return Err(node_failure("this server has yet to get what is committed"));
+            return Err(node_failure(
+                "this server has not caught up with the committed log",
+            ));
         }
         let raft = &self.core.openraft;
         // A transfer wins votes even from servers that still hear a leader, so only a voter may
         // claim one.
         if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
-            return Err(node_failure("no voter, to which nobody hands the lead"));
+            return Err(node_failure(
+                "a leadership transfer was claimed by a server that is not a voter",
+            ));
         }
         if pre_vote {
             return raft.pre_vote(request).await.map_err(node_failure);
@@ -121,7 +127,9 @@ impl PeerService for Node {
     ) -> Result<TransferResponse, NodeFailure> {
         // A transfer starts an election, in which a server with an incomplete log must not stand.
         if !self.core.vote_guard.is_complete() {
-            return Err(node_failure("this server has yet to get what is committed"));
+            return Err(node_failure(
+                "this server has not caught up with the committed log",
+            ));
         }
         let response = self.core.openraft.handle_transfer_leader(request).await;
         response.map_err(node_failure)
@@ -224,7 +232,7 @@ impl Node {
         if ids.all(|id| is_consistent(id, &committed)) {
             return Ok(());
         }
-        Err(node_failure("the entries contradict what is committed"))
+        Err(node_failure("the entries contradict the committed log"))
     }
 
     /// Rejects a snapshot that no leader could have, or that cannot be read, since either would
@@ -236,7 +244,7 @@ impl Node {
         image: &SnapshotImage,
     ) -> Result<(), NodeFailure> {
         let Some(last) = meta.last_log_id else {
-            return Err(node_failure("the snapshot is of nothing"));
+            return Err(node_failure("the snapshot has no last log id"));
         };
         if last.leader_id > vote.leader_id {
             return Err(node_failure("the snapshot is newer than its sender"));
@@ -248,7 +256,7 @@ impl Node {
             .borrow_watched()
             .local_committed;
         if committed.is_some_and(|committed| !is_consistent(&last, &committed)) {
-            return Err(node_failure("the snapshot contradicts what is committed"));
+            return Err(node_failure("the snapshot contradicts the committed log"));
         }
         let (snapshots, meta, image) = (self.snapshots.clone(), meta.clone(), image.clone());
         let read = tokio::task::spawn_blocking(move || snapshots.verify(&meta, &image));

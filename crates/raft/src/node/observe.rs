@@ -152,7 +152,7 @@ impl Observer {
         };
         if cause != Fatal::Stopped {
             tracing::error!(
-                "Raft has stopped: {cause}; this server answers from memory, and rejoins the cluster \
+                "Raft has stopped: {cause}; this server serves reads from memory, and rejoins the cluster \
                  after a restart"
             );
         }
@@ -259,7 +259,7 @@ impl Observer {
         let Some(leader) = status.leader else {
             // A stop is logged elsewhere, and a leaving server no longer hears from leaders.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
-                tracing::warn!("no server leads, term {term}: writes fail, DNS goes on");
+                tracing::warn!("no leader in term {term}: writes fail, DNS is still served");
             }
             return;
         };
@@ -267,6 +267,6 @@ impl Observer {
         let known = status.servers.iter().find(|server| server.id == leader);
         // A new server hears from the leader before it learns the servers' names.
         let name = known.map_or_else(|| leader.to_string(), |server| server.peer.name.clone());
-        tracing::info!("server {name} leads, term {term}");
+        tracing::info!("server {name} is the leader, term {term}");
     }
 }

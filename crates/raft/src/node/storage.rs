@@ -78,7 +78,7 @@ async fn open_log_and_snapshots(
 async fn claim_ownership(log: &LogStore, config: &Config) -> Result<(), StartError> {
     match log.owner() {
         Some(owner) if owner != config.id => Err(StartError::Log(format!(
-            "the log in {} is that of server {owner}, and this one is {}: start it with its id \
+            "the log in {} belongs to server {owner}, but this one is {}: start it with its id \
              (node-id), or move the directory away: the server then starts empty",
             directory(config).display(),
             config.id,
@@ -96,8 +96,8 @@ pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
 fn gap_message(config: &Config) -> String {
     let directory = directory(config);
     format!(
-        "the log in {} begins later than its newest readable snapshot ends, so what is between \
-         them is lost here; {}",
+        "the log in {} starts after its newest readable snapshot ends, so the entries between \
+         them are lost; {}",
         directory.display(),
         remedy(directory)
     )

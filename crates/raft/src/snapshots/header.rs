@@ -23,7 +23,7 @@ pub(crate) enum HeaderError {
     #[error("cannot read the snapshot header: {0}")]
     Read(#[from] io::Error),
     /// The file is from a newer release, or is not a snapshot.
-    #[error("format {0} of a snapshot is unknown, this release reads format {FORMAT}")]
+    #[error("snapshot format {0} is unknown, this release reads format {FORMAT}")]
     Format(u16),
     /// The header is corrupt.
     #[error("the snapshot header is damaged: {0}")]

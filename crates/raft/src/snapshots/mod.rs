@@ -47,7 +47,7 @@ pub(super) enum SnapshotError {
     #[error("{0}")]
     Catalog(String),
     /// The snapshot does not match the metadata that came with it.
-    #[error("it is a snapshot of another position, or of other servers")]
+    #[error("the snapshot's log position or membership does not match its metadata")]
     Mismatch,
 }
 
@@ -154,7 +154,7 @@ impl io::Write for PartialSnapshot {
         // The size is not announced, so this limit is all that stops a sender from filling the
         // disk.
         if length > limit {
-            let text = format!("a snapshot of more than {limit} bytes");
+            let text = format!("the snapshot exceeds {limit} bytes");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
         self.ensure_not_preempted()?;
@@ -208,9 +208,9 @@ impl PartialSnapshot {
 
     fn ensure_not_preempted(&self) -> io::Result<()> {
         match &self.slot {
-            Some(slot) if slot.preempted.load(Ordering::Relaxed) => {
-                Err(io::Error::other("the leader sends another snapshot now"))
-            }
+            Some(slot) if slot.preempted.load(Ordering::Relaxed) => Err(io::Error::other(
+                "a snapshot from the leader has preempted this one",
+            )),
             _ => Ok(()),
         }
     }

@@ -244,7 +244,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 })?,
             };
             if meta.last_log_id != expected.last_log_id {
-                let text = "it is a snapshot of another position";
+                let text = "the snapshot's log position does not match its metadata";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
             Ok((meta, state))

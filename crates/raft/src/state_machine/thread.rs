@@ -152,7 +152,7 @@ impl Applier {
 /// Logs a fatal apply error with its remedy, and returns it.
 pub(super) fn fatal_error(what: String) -> io::Error {
     tracing::error!(
-        "{what}; this server takes no more writes and goes on answering from memory. Run the \
+        "{what}; this server accepts no more writes, but still serves reads from memory. Run the \
          release that the other servers run; if it is the same, move this server's data directory \
          away and start it again: it then gets everything from the others"
     );

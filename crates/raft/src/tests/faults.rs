@@ -16,11 +16,11 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
         .iter()
         .partition(|server| server.id() != old);
     let alone = alone[0];
-    eventually("it notices that it is alone", async || {
+    eventually("the isolated leader steps down", async || {
         !alone.status().is_leader()
     })
     .await;
-    eventually("another one leads", async || {
+    eventually("another server becomes the leader", async || {
         others.iter().any(|server| server.status().is_leader())
     })
     .await;
@@ -109,14 +109,14 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
         .iter()
         .filter(|one| one.id() != old)
         .collect();
-    eventually("another one leads", async || {
+    eventually("another server becomes the leader", async || {
         others.iter().any(|server| server.status().is_leader())
     })
     .await;
     others[0].write().await;
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
     let terms = cluster.servers.iter().map(|server| server.status().term);
-    assert!(terms.max().unwrap() <= term + 4, "elections came to an end");
+    assert!(terms.max().unwrap() <= term + 4, "elections did not stop");
     let written = others[0].write().await;
     cluster.network.heal();
     cluster.converge().await;
@@ -183,7 +183,7 @@ async fn last_contact_never_goes_back_during_an_election() {
     let election = async {
         cluster.network.isolate(old);
         let is_new = |it: &TestServer| it.id() != old && it.status().is_leader();
-        eventually("another one leads", async || {
+        eventually("another server becomes the leader", async || {
             cluster.servers.iter().any(is_new)
         })
         .await;

@@ -172,7 +172,7 @@ async fn run_schedule(seed: u64) -> OperationCounts {
         }
         cluster.network.heal();
         cluster.network.set_faults(0, Duration::from_millis(2));
-        eventually("one leads again", async || {
+        eventually("a leader is elected again", async || {
             let ending = read_key(&cluster.servers[0], "a", Consistency::Consistent).await;
             ending != OperationOutcome::Unknown
         })

@@ -25,7 +25,10 @@ async fn leader_transfers_leadership() {
         .unwrap();
     assert!(!old.status().is_leader());
     assert!(old.write().await > before);
-    assert!(old.raft.step_down().await, "it does not lead any more");
+    assert!(
+        old.raft.step_down().await,
+        "a follower has nothing to step down from"
+    );
     cluster.stop().await;
 }
 
@@ -52,12 +55,15 @@ async fn server_is_added_promoted_updated_and_removed() {
         .change_membership(MembershipChange::AddLearner(id, peer.clone()))
         .await
         .unwrap();
-    eventually("it has learned", async || second.reader.applied() >= index).await;
-    eventually("it knows that", async || {
+    eventually("the learner catches up", async || {
+        second.reader.applied() >= index
+    })
+    .await;
+    eventually("the server knows that it is a learner", async || {
         second.status().role == Role::Learner
     })
     .await;
-    eventually("the leader knows", async || {
+    eventually("the leader sees its match index", async || {
         matched(leader, id) >= Some(index)
     })
     .await;
@@ -66,7 +72,10 @@ async fn server_is_added_promoted_updated_and_removed() {
         .change_membership(MembershipChange::Promote([id].into()))
         .await
         .unwrap();
-    eventually("it votes", async || second.status().role == Role::Follower).await;
+    eventually("the learner becomes a voter", async || {
+        second.status().role == Role::Follower
+    })
+    .await;
     let moved = Peer {
         name: "moved".to_owned(),
         address: ([127, 0, 0, 2], 8300).into(),
@@ -92,7 +101,10 @@ async fn server_is_added_promoted_updated_and_removed() {
         .change_membership(MembershipChange::Remove([id].into()))
         .await
         .unwrap();
-    eventually("it is gone", async || leader.status().servers.len() == 1).await;
+    eventually("the server is removed", async || {
+        leader.status().servers.len() == 1
+    })
+    .await;
     leader.write().await;
     let remove_leader = MembershipChange::Remove([leader.id()].into());
     let refused = leader.raft.change_membership(remove_leader).await;
@@ -107,7 +119,7 @@ async fn cluster_can_be_bootstrapped_only_once() {
     cluster.leader().await.write().await;
     cluster.converge().await;
     for server in &cluster.servers {
-        eventually("it knows the others", async || {
+        eventually("the server knows all members", async || {
             server.status().servers.len() == 3
         })
         .await;
@@ -155,12 +167,12 @@ async fn server_never_reached_has_no_match_index() {
     let index = leader.write().await;
     assert_eq!(matched(leader, id), None);
     network.heal();
-    eventually("it has kept up", async || {
+    eventually("the learner catches up", async || {
         matched(leader, id) >= Some(index)
     })
     .await;
     // It applies the entry once it learns that it is committed.
-    eventually("it has applied it", async || {
+    eventually("the learner applies the entry", async || {
         second.reader.applied() >= index
     })
     .await;
@@ -186,11 +198,11 @@ async fn interrupted_change_can_be_completed() {
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     tokio::select! {
         changed = library.change_membership(promote, true) => panic!("{changed:?}"),
-        () = eventually("it has begun", async || leader.status().joint_consensus) => {}
+        () = eventually("joint consensus begins", async || leader.status().joint_consensus) => {}
     }
     network.heal();
     let index = leader.write().await;
-    eventually("both have it", async || {
+    eventually("both servers apply the write", async || {
         [leader, &second]
             .iter()
             .all(|it| it.reader.applied() >= index && it.status().joint_consensus)
@@ -212,7 +224,7 @@ async fn interrupted_change_can_be_completed() {
             .await,
         Ok(())
     );
-    eventually("both vote, and that is all", async || {
+    eventually("joint consensus ends with two voters", async || {
         vote(leader) && vote(&second)
     })
     .await;

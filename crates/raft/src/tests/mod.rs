@@ -177,16 +177,18 @@ impl Cluster {
     async fn leader(&mut self) -> &TestServer {
         let leads = |server: &&TestServer| server.status().is_leader();
         let servers = &self.servers;
-        let waited = eventually("one leads", async || servers.iter().any(|one| leads(&one)));
+        let waited = eventually("a leader is elected", async || {
+            servers.iter().any(|one| leads(&one))
+        });
         waited.await;
         let leader = self.servers.iter().find(leads);
-        leader.expect("it has just begun to lead")
+        leader.expect("a leader was just elected")
     }
 
     /// Waits until all servers have applied the same index.
     async fn converge(&self) {
         let applied = || self.servers.iter().map(|server| server.reader.applied());
-        eventually("all have applied the same", async || {
+        eventually("all servers have applied the same index", async || {
             applied().min() == applied().max()
         })
         .await;
@@ -255,7 +257,7 @@ async fn writes_succeed_on_a_lossy_network() {
     let count = indexes.len();
     indexes.sort_unstable();
     indexes.dedup();
-    assert_eq!(indexes.len(), count, "every command has its own position");
+    assert_eq!(indexes.len(), count, "every command has its own index");
     assert!(count > 100, "{count} of 200");
     cluster.network.set_faults(0, Duration::ZERO);
     cluster.converge().await;

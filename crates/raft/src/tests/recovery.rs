@@ -28,7 +28,10 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
 
     let [first, second, third] = configs.try_into().unwrap();
     let first = TestServer::start(first, &network).await.unwrap();
-    eventually("it leads alone", async || first.status().is_leader()).await;
+    eventually("the recovered server becomes the leader", async || {
+        first.status().is_leader()
+    })
+    .await;
     assert_eq!(first.status().servers.len(), 1);
     assert!(first.write().await > index);
     let second = TestServer::start(second, &network).await.unwrap();

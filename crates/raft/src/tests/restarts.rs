@@ -178,7 +178,7 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
         .find(|server| server.id() == forgetful)
         .unwrap();
     cluster.network.isolate(leader);
-    eventually("another one leads", async || {
+    eventually("another server becomes the leader", async || {
         let mut leads = others.iter().filter(|server| server.id() != leader);
         leads.any(|server| server.status().is_leader())
     })
@@ -235,7 +235,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         .append(partial_log_request(&up_to_date).await)
         .await;
     assert_eq!(response.unwrap(), AppendEntriesResponse::Success);
-    eventually("it has a part", async || {
+    eventually("the server has part of the log", async || {
         let status = alone.status();
         status.is_initialized() && status.log_incomplete
     })
@@ -307,10 +307,7 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
     );
     let unreadable = Proposal(bytes::Bytes::from_static(b"of a newer release"));
     assert!(library.client_write(unreadable).await.is_err());
-    eventually("it has stopped", async || {
-        server.status().role == Role::Stopped
-    })
-    .await;
+    eventually("Raft stops", async || server.status().role == Role::Stopped).await;
     assert!(
         shown("raft_stopped 1"),
         "{}",

@@ -273,12 +273,12 @@ impl RejectionLog {
         }
         match full {
             LimitReached::Client => tracing::warn!(
-                "refused a connection of {address}: it has as many as one address may have \
-                 (limits.rpc_max_conns_per_client, fewer where ulimit -n is low); agents there cannot \
+                "rejected a connection from {address}: the per-address limit is reached \
+                 (limits.rpc_max_conns_per_client, lower if ulimit -n is low); agents there cannot \
                  reach this server"
             ),
             LimitReached::All => tracing::warn!(
-                "refused a connection of {address}: this server has as many as it takes (a quarter \
+                "rejected a connection from {address}: the total connection limit is reached (a quarter \
                  of ulimit -n, at most 16,384; LimitNOFILE in its systemd unit raises that)"
             ),
         }

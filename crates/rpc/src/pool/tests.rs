@@ -485,5 +485,5 @@ async fn unused_servers_are_forgotten() {
     }
     let mut known: Vec<_> = client.pool.inner.lock().keys().copied().collect();
     known.retain(|it| *it != server.address);
-    assert_eq!(known.len(), 1, "the last one only: {known:?}");
+    assert_eq!(known.len(), 1, "only the last one should remain: {known:?}");
 }

@@ -278,7 +278,7 @@ impl Caller {
                 () = silent, if self.is_blocking => {
                     // Makes the next `ensure_reachable` check all servers.
                     self.rotation.maybe_partitioned.store(true, Ordering::Relaxed);
-                    let message = "the server answers no ping";
+                    let message = "the server does not respond to pings";
                     CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, message))
                 }
             };

@@ -79,7 +79,7 @@ impl Header {
             return Err(Violation("unknown version"));
         }
         Ok(Self {
-            kind: Kind::from_repr(kind).ok_or(Violation("unknown type of frame"))?,
+            kind: Kind::from_repr(kind).ok_or(Violation("unknown frame type"))?,
             flags: Flags(u16::from_be_bytes([f0, f1])),
             stream: u32::from_be_bytes([s0, s1, s2, s3]),
             length: u32::from_be_bytes([l0, l1, l2, l3]),

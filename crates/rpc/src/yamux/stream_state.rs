@@ -181,7 +181,7 @@ impl StreamState {
             return Ok(false);
         }
         let left = self.recv_window.checked_sub(length);
-        self.recv_window = left.ok_or(Violation("bytes beyond the window"))?;
+        self.recv_window = left.ok_or(Violation("data exceeds the receive window"))?;
         if !self.has_handle && self.recv_window == 0 {
             // With no reader, the window would never reopen and the peer would block forever.
             self.abort(Reset::Pending, wakes);

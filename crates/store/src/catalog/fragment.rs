@@ -29,7 +29,7 @@ pub const ENTRY_WEIGHT: usize = 8;
 
 /// The response has too many rows to hold. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("answer has more than {} entries", MAX_WEIGHT / ENTRY_WEIGHT)]
+#[error("response has more than {} entries", MAX_WEIGHT / ENTRY_WEIGHT)]
 pub struct FragmentError;
 
 /// The create and modify indexes of a row.

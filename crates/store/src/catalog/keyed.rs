@@ -164,7 +164,7 @@ impl<K: Ord + Clone> Multiset<K> {
                 self.0.remove(key);
                 return true;
             }
-            None => debug_assert!(false, "only held keys are removed"),
+            None => debug_assert!(false, "removed a key that is not in the multiset"),
         }
         false
     }

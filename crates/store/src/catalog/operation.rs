@@ -173,7 +173,7 @@ impl Operation {
             Self::SET_UNREACHABLE => {
                 Ok(Self::SetUnreachable(fields.required()?, fields.required()?))
             }
-            _ => Err(fields.malformed("no operation has this kind")),
+            _ => Err(fields.malformed("unknown operation kind")),
         }
     }
 }

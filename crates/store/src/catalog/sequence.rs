@@ -88,7 +88,7 @@ impl<T: Clone> Sequence<T> {
     /// # Panics
     /// If `position` is past the end.
     pub(super) fn insert(&mut self, position: usize, element: T) {
-        assert!(position <= self.length, "position is past the end");
+        assert!(position <= self.length, "position is out of range");
         self.length += 1;
         self.root = build_root(self.root.insert(position, element));
     }
@@ -98,7 +98,7 @@ impl<T: Clone> Sequence<T> {
     /// # Panics
     /// If `position` is out of range.
     pub(super) fn remove(&mut self, position: usize) {
-        assert!(position < self.length, "position is past the end");
+        assert!(position < self.length, "position is out of range");
         self.length -= 1;
         self.root = self.root.remove(position);
         // Collapse a root that has only one child.
@@ -114,7 +114,7 @@ impl<T: Clone> Sequence<T> {
     /// # Panics
     /// If `position` is out of range.
     pub(super) fn set(&mut self, position: usize, element: T) {
-        assert!(position < self.length, "position is past the end");
+        assert!(position < self.length, "position is out of range");
         self.root = self.root.set(position, element);
     }
 }
@@ -212,7 +212,7 @@ impl<T: Clone> Node<T> {
                 let children = left.iter().chain(&**right);
                 branches(children.map(|child| child.node.clone()).collect())
             }
-            _ => unreachable!("neighbours are equally deep"),
+            _ => unreachable!("siblings have the same depth"),
         }
     }
 }
@@ -306,7 +306,7 @@ impl<T: Clone> FromIterator<T> for Sequence<T> {
 impl<T> Index<usize> for Sequence<T> {
     type Output = T;
     fn index(&self, position: usize) -> &T {
-        self.get(position).expect("position is before the end")
+        self.get(position).expect("position is in range")
     }
 }
 

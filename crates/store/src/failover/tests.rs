@@ -58,7 +58,7 @@ fn latest_value_wins_and_outlives_the_instances() {
     }
     assert!(
         writer.state().history.count() > 0,
-        "such commands have a time"
+        "these commands are timestamped"
     );
     let mut bytes = Vec::new();
     snapshot::write(&writer.state(), &mut bytes).unwrap();

@@ -383,7 +383,7 @@ impl Model {
         match store.apply(store::Operation::Transaction(operations)) {
             Outcome::Applied { mut replies, .. } => {
                 let Some(Reply::Transaction(results)) = replies.pop() else {
-                    panic!("a transaction has results");
+                    panic!("the transaction returned no results");
                 };
                 let values = results.found.unwrap().into_iter().flat_map(values_of);
                 assert_eq!((failed, read), (Vec::new(), values.collect()));

@@ -110,7 +110,10 @@ fn rejected_operation_changes_nothing() {
         (Operation::Delete("geo-db".into()), "non-existent"),
     ] {
         let refusal = apply(&mut writer, operation);
-        assert!(refusal.contains(text), "{refusal:?} lacks {text:?}");
+        assert!(
+            refusal.contains(text),
+            "{refusal:?} does not contain {text:?}"
+        );
     }
     assert_eq!(format!("{:?}", writer.state().queries), before);
 }

@@ -91,7 +91,7 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
 
     fn write_chunk(&mut self, count: usize) -> io::Result<()> {
         let bytes = self.pending.drain(count);
-        let length = u32::try_from(bytes.len()).expect("a chunk is no longer than 1 MiB");
+        let length = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
         let mut header = Encoder::default();
         header.raw(&self.section.to_le_bytes());
         header.raw(&VERSION.to_le_bytes());
@@ -177,7 +177,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         if number == section || number > section && start == 0 {
             return Ok(number);
         }
-        let what = "a section ends within an entry, or comes too late";
+        let what = "a section ends within an entry or is out of order";
         Err(SnapshotError::Inconsistent { what })
     }
 

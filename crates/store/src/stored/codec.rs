@@ -148,7 +148,7 @@ impl Encoder {
 }
 
 fn to_u64(count: usize) -> u64 {
-    u64::try_from(count).expect("no memory holds more than 2^64 bytes")
+    u64::try_from(count).expect("a length fits in u64")
 }
 
 fn encode_varint(mut number: u64) -> ([u8; MAX_VARINT_BYTES], usize) {
@@ -225,7 +225,7 @@ impl<'a> Decoder<'a> {
     /// [`StoredError::Malformed`] if the input is too short.
     pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], StoredError> {
         let Some((taken, rest)) = self.rest.split_at_checked(count) else {
-            return Err(self.malformed("it ends too early"));
+            return Err(self.malformed("unexpected end of input"));
         };
         self.rest = rest;
         self.offset += count;
@@ -238,7 +238,7 @@ impl<'a> Decoder<'a> {
     /// [`StoredError::Malformed`] if the input is too short.
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], StoredError> {
         let bytes = self.bytes(N)?.try_into();
-        bytes.map_err(|_| self.malformed("it ends too early"))
+        bytes.map_err(|_| self.malformed("unexpected end of input"))
     }
 
     /// Reads a record whose fields `read` decodes. `beyond` describes unknown trailing bytes in the
@@ -320,7 +320,7 @@ impl<'a> Decoder<'a> {
     pub(super) fn length(&mut self) -> Result<usize, StoredError> {
         let length = usize::try_from(u64::take(self)?).ok();
         let length = length.filter(|length| *length <= self.len());
-        length.ok_or_else(|| self.malformed("a length goes beyond the end"))
+        length.ok_or_else(|| self.malformed("a length exceeds the remaining input"))
     }
 
     /// Reads a length-prefixed string.
@@ -330,7 +330,7 @@ impl<'a> Decoder<'a> {
     pub(crate) fn text(&mut self) -> Result<&'a str, StoredError> {
         let length = self.length()?;
         let text = std::str::from_utf8(self.bytes(length)?);
-        text.map_err(|_| self.malformed("a text is not UTF-8"))
+        text.map_err(|_| self.malformed("a string is not valid UTF-8"))
     }
 }
 

@@ -111,7 +111,7 @@ fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
     fill(&mut out);
     let mut bytes = out.into_bytes();
     let length = u32::try_from(bytes.len() - HEADER_BYTES);
-    let length = length.expect("requests are bounded far below 4 GiB");
+    let length = length.expect("request limits keep commands far below 4 GiB");
     if let Some(length_field) = bytes.get_mut(4..HEADER_BYTES) {
         length_field.copy_from_slice(&length.to_le_bytes());
     }
@@ -137,7 +137,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
         operations,
     };
     if command.kind() != kind {
-        let what = "the kind is not that of the newest operation";
+        let what = "the frame's kind does not match its operations";
         return Err(StoredError::Malformed { what, at: 2 });
     }
     Ok(command)
@@ -163,7 +163,7 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
     let framed = usize::try_from(length).ok();
     let framed = framed.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
     if framed != Some(bytes.len()) {
-        let what = "the length is not that of the bytes";
+        let what = "the declared length does not match the input";
         return Err(StoredError::Malformed { what, at: 4 });
     }
     let body = header.bytes(bytes.len() - HEADER_BYTES - CHECKSUM_BYTES)?;
@@ -174,7 +174,7 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
         return Err(StoredError::Checksum { expected, found });
     }
     if format == 0 {
-        let what = "no release writes format 0";
+        let what = "format 0 is invalid";
         return Err(StoredError::Malformed { what, at: 0 });
     }
     // Check these after the checksum, so that damage is not mistaken for a later release.

@@ -28,10 +28,10 @@ macro_rules! name {
     )* };
 }
 name! {
-    NodeName, "not a name of a node";
-    ServiceName, "not a name of a service";
-    ServiceId, "not an id of a service";
-    CheckId, "not an id of a check";
+    NodeName, "invalid node name";
+    ServiceName, "invalid service name";
+    ServiceId, "invalid service ID";
+    CheckId, "invalid check ID";
 }
 
 numbered!(Status, "status of a check": 0 = Passing, 1 = Warning, 2 = Critical);
@@ -88,7 +88,7 @@ impl Stored for PassthroughFields {
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let length = from.length()?;
         let rest = Self::new(from.bytes(length)?);
-        rest.ok_or_else(|| from.malformed("nothing was kept"))
+        rest.ok_or_else(|| from.malformed("empty passthrough fields"))
     }
 }
 

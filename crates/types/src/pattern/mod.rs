@@ -37,7 +37,7 @@ pub enum PatternError {
     #[error("error parsing regexp: it nests more than {MAX_DEPTH} deep")]
     TooDeep,
     /// It needs too much memory.
-    #[error("compiled it takes more than {0} bytes")]
+    #[error("the compiled expression needs more than {0} bytes")]
     TooLarge(usize),
 }
 

@@ -584,7 +584,7 @@ mod errors {
         );
         let found = error("Node.Node matches `\\pL{1000}`");
         assert!(
-            found.ends_with("compiled it takes more than 2097152 bytes"),
+            found.ends_with("the compiled expression needs more than 2097152 bytes"),
             "{found}"
         );
     }

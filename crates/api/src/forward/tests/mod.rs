@@ -137,7 +137,7 @@ fn assert_row(state: &Catalog, rows: ResponseRows, row: &Value) {
                 assert_check(state, check);
             }
         }
-        ResponseRows::NodeServices => unreachable!("these are no lists"),
+        ResponseRows::NodeServices => unreachable!("`NodeServices` is not a list"),
     }
 }
 
@@ -196,7 +196,7 @@ fn response_with_too_many_rows_is_an_error() {
     let error = read_response(&nodes(400_001), ResponseRows::Nodes, &mut fragment).unwrap_err();
     let error = MethodError::from(error).to_string();
     assert!(
-        error.ends_with("answer has more than 400000 entries"),
+        error.ends_with("response has more than 400000 entries"),
         "{error}"
     );
     let (state, _) = decode_catalog(&nodes(10_000), ResponseRows::Nodes);

@@ -265,7 +265,7 @@ impl<'a> Overview<'a> {
         } else if self.leader.is_empty() {
             (
                 Status::Critical,
-                "No leader: writes fail, DNS goes on".to_owned(),
+                "No leader: writes fail, DNS still works".to_owned(),
             )
         } else if down > 0 {
             let (down, failover) = (self.down_services(), self.failover_clause());

@@ -352,7 +352,7 @@ pub enum LocationError {
         segment: String,
     },
     /// The coordinate is missing.
-    #[error("field Coord: it is missing")]
+    #[error("field Coord is missing")]
     NoCoordinate,
     /// The coordinate's values are invalid.
     #[error(transparent)]

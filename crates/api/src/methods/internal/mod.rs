@@ -27,7 +27,7 @@ use crate::{KeyQueryOptions, PoolKeys, event};
 use crate::{MethodError, Permission, Resource};
 
 /// The error for a keyring operation from a caller without a verified certificate.
-const UNVERIFIED_CALLER_MESSAGE: &str = "gossip keys are listed and changed here only for callers with a verified \
+const UNVERIFIED_CALLER_MESSAGE: &str = "keyring operations over RPC are allowed only for callers with a verified \
     certificate (verify_incoming with ca_file, cert_file and key_file): use the keyring command or \
     /v1/operator/keyring on a server";
 /// Maximum number of characters of an operation name quoted in an error.

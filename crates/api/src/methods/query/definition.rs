@@ -172,7 +172,7 @@ impl<'a> PreparedQuery<'a> {
         // A client has written back a redacted definition; storing it would lose the real token.
         if self.token == HIDDEN {
             return Err(format!(
-                "Bad Token '{HIDDEN}': it only stands for a token that was not shown"
+                "Bad Token '{HIDDEN}': it is only the placeholder for a redacted token"
             ));
         }
         self.service.validate()?;

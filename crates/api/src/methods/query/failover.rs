@@ -109,7 +109,10 @@ async fn execute_remote(
         .as_ref()
         .is_some_and(|wan| wan.is_unreachable(datacenter, context.consistency))
     {
-        return Err(RemoteError::Unavailable("it is known to be unreachable".to_owned()).into());
+        return Err(RemoteError::Unavailable(
+            "the datacenter is known to be unreachable".to_owned(),
+        )
+        .into());
     }
     let context = RequestContext {
         datacenter: Some(datacenter.clone()),

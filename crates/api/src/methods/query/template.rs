@@ -27,7 +27,7 @@ pub(super) enum TemplateError {
     Groups,
     #[error(
         "failed compiling template: Bad format '{0}': only ${{name.full}}, ${{name.prefix}}, \
-         ${{name.suffix}}, ${{match(N)}} and ${{agent.segment}} are known"
+         ${{name.suffix}}, ${{match(N)}} and ${{agent.segment}} are supported"
     )]
     Format(String),
 }

@@ -122,7 +122,7 @@ async fn reads_for_a_peered_cluster_are_empty() {
         let reply = fixture.call_ok("Health.ServiceNodes", &service).await;
         let reply = from_msgpack::<CheckServiceNodesReply<'_>>(&reply);
         assert_eq!(reply.nodes.is_some(), found);
-        assert!(reply.meta.index > 1, "the index is that of the service");
+        assert!(reply.meta.index > 1, "the index must be the service's");
         let reply = fixture.call_ok("Catalog.ServiceNodes", &service).await;
         let reply = from_msgpack::<ServiceNodesReply<'_>>(&reply);
         assert_eq!(reply.service_nodes.is_some(), found);

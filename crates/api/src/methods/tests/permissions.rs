@@ -111,7 +111,7 @@ async fn no_read_reveals_a_forbidden_name() {
                 String::from_utf8_lossy(&response.unwrap_or_default()).contains(name)
             };
             showing += usize::from(shows("other").await);
-            assert!(!shows(name).await, "{method} shows {name}");
+            assert!(!shows(name).await, "{method} reveals {name}");
         }
         assert!(showing >= expected, "{showing} reads show {name} at all");
     }

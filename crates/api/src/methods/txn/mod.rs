@@ -179,7 +179,7 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
     } else {
         "has succeeded"
     };
-    let text = format!("the transaction {done}, but its results cannot be given: {reason}");
+    let text = format!("the transaction {done}, but its results cannot be returned: {reason}");
     // Use `Failed`, the variant that tells the caller that a write may have been applied.
     RemoteError::Failed(text).into()
 }

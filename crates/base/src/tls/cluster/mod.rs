@@ -72,10 +72,10 @@ impl TlsConfig {
 
     /// Returns the first setting whose requirements are missing, and a description of them.
     pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
-        let authorities = "ca_file or ca_path: peers are checked against these authorities";
+        let authorities = "ca_file or ca_path: peers are verified against these CAs";
         match (&self.cert_file, &self.key_file) {
-            (Some(_), None) => Some(("cert_file", "key_file: a certificate goes with its key")),
-            (None, Some(_)) => Some(("key_file", "cert_file: a key goes with its certificate")),
+            (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
+            (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),
             (None, None) if self.verify_incoming => Some((
                 "verify_incoming",
                 "cert_file and key_file: without them a server takes no TLS in",
@@ -178,7 +178,7 @@ impl Tls {
         }
         let presented = stream.get_ref().1.peer_certificates();
         let Some(certificate) = presented.and_then(<[_]>::first) else {
-            return Err(io::Error::other("it shows no certificate"));
+            return Err(io::Error::other("the peer presented no certificate"));
         };
         let parsed = ParsedCertificate::try_from(certificate).map_err(io::Error::other)?;
         verify_server_name(&parsed, &self.server_name).map_err(io::Error::other)

@@ -208,8 +208,8 @@ async fn expired_and_self_signed_certificates_are_rejected() {
         ..TlsConfig::default()
     };
     let [_, client] = handshake(&alone, &authority.trusting_client()).await;
-    let expected = "certificate is self-signed or an authority's own, which proves nothing of who \
-                    shows it";
+    let expected = "certificate is self-signed or a CA certificate, so it does not authenticate \
+                    the peer";
     assert_eq!(client.unwrap_err(), expected);
 }
 
@@ -283,12 +283,12 @@ fn errors_name_missing_or_invalid_files() {
     config = authority.trusting_client();
     config.ca_file = Some(broken);
     let text = load_error(&config);
-    let expected = format!("cannot read authorities {path}/broken.pem: ");
+    let expected = format!("cannot read CA certificates {path}/broken.pem: ");
     assert!(text.starts_with(&expected), "{text}");
     config.ca_file = None;
     config.ca_path = Some(nowhere);
     let text = load_error(&config);
-    let expected = format!("cannot read directory of authorities {path}/nowhere: ");
+    let expected = format!("cannot read CA directory {path}/nowhere: ");
     assert!(text.starts_with(&expected), "{text}");
 }
 
@@ -305,13 +305,13 @@ fn incomplete_settings_are_rejected() {
         key_file: None,
         ..good.clone()
     };
-    let expected = "cert_file needs key_file: a certificate goes with its key";
+    let expected = "cert_file needs key_file: a certificate requires its key";
     assert_eq!(load_error(&keyless), expected);
     let bare = TlsConfig {
         cert_file: None,
         ..good.clone()
     };
-    let expected = "key_file needs cert_file: a key goes with its certificate";
+    let expected = "key_file needs cert_file: a key requires its certificate";
     assert_eq!(load_error(&bare), expected);
     let expected = "verify_incoming needs cert_file and key_file: without them a server takes no \
                     TLS in";
@@ -320,7 +320,7 @@ fn incomplete_settings_are_rejected() {
         verify_incoming: true,
         ..good
     };
-    let authorities = "needs ca_file or ca_path: peers are checked against these authorities";
+    let authorities = "needs ca_file or ca_path: peers are verified against these CAs";
     assert_eq!(
         load_error(&unchecked),
         format!("verify_incoming {authorities}")

@@ -121,7 +121,7 @@ fn ttl(field: &mut Field<'_>) -> Option<Duration> {
     match ttl.as_secs() {
         seconds if seconds <= MAX_TTL_SECONDS.into() => Some(ttl),
         seconds => field.reject(format!(
-            "time to live of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"
+            "TTL of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"
         )),
     }
 }
@@ -160,7 +160,7 @@ pub enum SettingsError {
         seconds: u64,
     },
     /// A TSIG key is missing its name or its secret.
-    #[error("dns_config.transfer.key_name and dns_config.transfer.key_secret need each other")]
+    #[error("dns_config.transfer.key_name and dns_config.transfer.key_secret must be set together")]
     IncompleteKey,
     /// A number is out of range.
     #[error("{key} is {value}, {min} to {max} are allowed")]

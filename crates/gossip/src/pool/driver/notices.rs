@@ -54,7 +54,7 @@ impl Driver {
             Notice::Conflict { node, known, other } => {
                 tracing::error!(
                     pool,
-                    "{other} uses the name {node}, which is that of {known}: one of them needs \
+                    "{other} uses the name {node}, which belongs to {known}: one of them needs \
                      another name"
                 );
             }
@@ -100,9 +100,9 @@ fn log_key_operation(pool: &str, by: &str, operation: &KeyOperation) {
         KeyOperation::Use(_) => "use another key",
         KeyOperation::Remove(_) => "remove a key",
         KeyOperation::List => {
-            tracing::debug!(pool, by, "asked to list keys");
+            tracing::debug!(pool, by, "received a request to list keys");
             return;
         }
     };
-    tracing::info!(pool, by, "asked to {action}");
+    tracing::info!(pool, by, "received a request to {action}");
 }

@@ -32,7 +32,7 @@ fn load_vectors() -> Vec<Value> {
     .flat_map(|name| {
         let text = std::fs::read_to_string(directory.join(format!("{name}.json"))).unwrap();
         let Value::Array(vectors) = serde_json::from_str(&text).unwrap() else {
-            panic!("{name} is no array");
+            panic!("{name} is not an array");
         };
         vectors
     })

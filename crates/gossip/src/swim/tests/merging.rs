@@ -43,7 +43,7 @@ fn rejected_node_fails_a_join_but_not_a_periodic_push_pull() {
     let error = fixture.exchange(true, &remote).unwrap_err();
     assert_eq!(
         error,
-        SwimError::Rejected(AdmissionError("b is kept out".to_owned()))
+        SwimError::Rejected(AdmissionError("b is not admitted".to_owned()))
     );
     assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (1, 0));
     fixture.exchange(false, &remote).unwrap();
@@ -99,7 +99,7 @@ fn push_pull_contains_all_nodes_or_none() {
         let Ok(crate::wire::StreamMessage::PushPull(written)) =
             crate::wire::StreamMessage::decode(&out)
         else {
-            panic!("{out:?} is no exchange");
+            panic!("{out:?} is not a push/pull");
         };
         assert!(written.join);
         let found: Vec<_> = written
@@ -151,7 +151,11 @@ fn gossip_goes_to_three_nodes_until_queue_is_empty() {
         assert!(checksum, "members of version 5 get checksums");
         assert_eq!(texts, &["alive a 2"]);
     }
-    assert_eq!(gossip(&mut fixture).len(), 1, "the fourth and last time");
+    assert_eq!(
+        gossip(&mut fixture).len(),
+        1,
+        "the fourth and last transmit"
+    );
     assert_eq!(gossip(&mut fixture).len(), 0);
 }
 

@@ -28,7 +28,7 @@ impl RecordingDelegate {
     fn check(&self, name: &str) -> Result<(), AdmissionError> {
         match self.rejected_name {
             Some(rejected) if rejected == name => {
-                Err(AdmissionError(format!("{name} is kept out")))
+                Err(AdmissionError(format!("{name} is not admitted")))
             }
             _ => Ok(()),
         }

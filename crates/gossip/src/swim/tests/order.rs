@@ -138,7 +138,7 @@ fn exchange(one: &mut Fixture, other: &mut Fixture) {
     for (fixture, bytes) in [(one, theirs), (other, ours)] {
         let decoded = crate::wire::StreamMessage::decode(&bytes);
         let Ok(crate::wire::StreamMessage::PushPull(mut remote)) = decoded else {
-            panic!("{bytes:?} is no exchange");
+            panic!("{bytes:?} is not a push/pull");
         };
         remote.nodes.retain(|node| node.name != "own");
         let from = address_of("z");

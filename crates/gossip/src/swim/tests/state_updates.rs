@@ -280,7 +280,10 @@ fn node_rejected_by_delegate_is_not_added() {
     let mut fixture = Fixture::with_peers(&["b"]);
     fixture.delegate.rejected_name = Some("a");
     apply_update(&mut fixture, 'A', "a", 1);
-    assert_eq!(fixture.events(), ["refused a 10.0.0.1:8301: a is kept out"]);
+    assert_eq!(
+        fixture.events(),
+        ["refused a 10.0.0.1:8301: a is not admitted"]
+    );
     assert_eq!(
         (fixture.state("a"), fixture.take_broadcasts().len()),
         (None, 0)

@@ -94,11 +94,11 @@ fn intact_parts_are_delivered_despite_a_malformed_one() {
 fn compound_with_truncated_lengths_delivers_nothing() {
     let mut codec = codec("", None);
     let whole = compound(&[&ping(1), &ping(2)]);
-    let lengths = malformed("lengths of a compound are cut");
+    let lengths = malformed("lengths of a compound are truncated");
     for bytes in 1..6 {
         assert_eq!(open(&mut codec, &whole[..bytes]), (lengths, vec![]));
     }
-    let parts = malformed("parts of a compound are cut");
+    let parts = malformed("parts of a compound are truncated");
     assert_eq!(open(&mut codec, &whole[..6]), (parts, vec![]));
     assert_eq!(open(&mut codec, &[7, 0]), (Ok(()), vec![]));
 }
@@ -135,7 +135,7 @@ fn a_wrong_checksum_drops_the_packet() {
     assert_eq!(datagram, with_checksum(&ping(1)));
     datagram[3] ^= 1;
     assert_eq!(open(&mut codec, &datagram).0, Err(DropReason::Checksum));
-    let cut = malformed("checksum is cut");
+    let cut = malformed("checksum is truncated");
     assert_eq!(open(&mut codec, &[12, 0, 0, 0]), (cut, vec![]));
 }
 

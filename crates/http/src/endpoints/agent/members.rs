@@ -42,7 +42,7 @@ async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response,
         && segment != "_all"
     {
         let text = format!(
-            "Network segments are not supported: there is none with the name {}",
+            "Network segments are not supported: no segment is named {}",
             quote_truncated(segment)
         );
         return Err(ApiError::bad_request(text));
@@ -172,7 +172,7 @@ impl App {
     /// # Errors
     /// 500: the API runs without gossip.
     pub(crate) fn membership(&self) -> Result<&herald_gossip::membership::Membership, ApiError> {
-        let none = || ApiError::internal("this agent is in no pool");
+        let none = || ApiError::internal("this agent is not in a gossip pool");
         self.membership.as_ref().ok_or_else(none)
     }
 }

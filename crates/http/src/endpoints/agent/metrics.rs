@@ -54,7 +54,7 @@ async fn metrics(
         Some("prometheus") => true,
         Some(other) => {
             return Err(ApiError::bad_request(format!(
-                "unknown format {}, it must be prometheus or absent",
+                "unknown format {}, expected prometheus or no format",
                 quote_truncated(other)
             )));
         }

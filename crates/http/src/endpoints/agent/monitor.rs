@@ -58,7 +58,7 @@ async fn monitor(
     // Limit each address first, so that one client cannot take all subscriber slots.
     let permit = app.log_subscribers.try_acquire(client.ip()).map_err(|_| {
         reject(format!(
-            "too many log streams from this address, at most {MAX_SUBSCRIBERS_PER_ADDRESS} may"
+            "too many log streams from this address, the limit is {MAX_SUBSCRIBERS_PER_ADDRESS}"
         ))
     })?;
     let listener = app.control.monitor().listen(level, format);

@@ -75,7 +75,7 @@ impl RejectionLog {
             // The message may quote entire values from the request.
             let reason: String = error.text().chars().take(MAX_REASON_CHARS).collect();
             let id = quote_truncated(id);
-            tracing::warn!("{what} {id} by {caller} is refused: {reason}");
+            tracing::warn!("{what} {id} by {caller} was rejected: {reason}");
         }
         result
     }
@@ -112,7 +112,7 @@ impl RejectionLog {
         {
             let id = quote_truncated(&id);
             tracing::warn!(
-                "{what} {id} by {caller} is done without {field}: no such field is known"
+                "{what} {id} by {caller} succeeded without {field}: the field is unknown"
             );
         }
         self.log_if_rejected(what, &id, caller, result)

@@ -122,7 +122,7 @@ async fn report(
     };
     let result = result.map(|()| StatusCode::OK);
     app.rejection_log
-        .log_if_rejected("report on check", &id, caller, result)
+        .log_if_rejected("update of check", &id, caller, result)
 }
 
 impl From<ReportError> for ApiError {

@@ -86,7 +86,7 @@ impl Cluster {
             && let Some(change) = self.next_change()
         {
             self.apply(change);
-            assert!(self.has_majority(), "a change has cost the majority");
+            assert!(self.has_majority(), "a change lost the majority");
             steps += 1;
             assert!(steps < 50, "the servers never settle");
         }
@@ -107,7 +107,7 @@ impl Cluster {
                 let mut removed = self.servers.iter().filter(|it| ids.contains(&it.id));
                 assert!(
                     !removed.any(|it| self.is_running(it)),
-                    "a server that runs was removed"
+                    "a running server was removed"
                 );
                 self.servers.retain(|server| !ids.contains(&server.id));
             }
@@ -178,7 +178,7 @@ fn majority_survives_replacement_then_another_failure() {
     assert_eq!(
         cluster.start(4),
         3,
-        "the dead one goes when the new one votes"
+        "the dead voter is removed once the new server is promoted"
     );
     assert_eq!(cluster.voters(), (3, 3));
     cluster.kill(&[2]);

@@ -96,7 +96,7 @@ impl Scenario {
 
 #[expect(
     clippy::unnecessary_wraps,
-    reason = "it is compared with what a plan has"
+    reason = "the result is compared with `Plan::change`"
 )]
 fn remove(numbers: &[u8]) -> Option<MembershipChange> {
     Some(MembershipChange::Remove(
@@ -106,7 +106,7 @@ fn remove(numbers: &[u8]) -> Option<MembershipChange> {
 
 #[expect(
     clippy::unnecessary_wraps,
-    reason = "it is compared with what a plan has"
+    reason = "the result is compared with `Plan::change`"
 )]
 fn promote(numbers: &[u8]) -> Option<MembershipChange> {
     Some(MembershipChange::Promote(
@@ -151,7 +151,7 @@ fn unresponsive_server_is_not_added() {
     };
     // It may just be starting.
     assert_eq!(after(1), Vec::<String>::new());
-    assert!(after(5)[0].contains("s2 is not added: it does not answer at 10.0.0.2:8300"));
+    assert!(after(5)[0].contains("s2 is not added: it does not respond at 10.0.0.2:8300"));
 }
 
 #[test]
@@ -319,7 +319,10 @@ fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
     assert_eq!(with_new(false).change(), promote(&[9]));
     let (change, why) = with_new(true).plan().change.unwrap();
     assert_eq!(Some(change), remove(&[3]));
-    assert!(why.starts_with("the former s3 goes, dead: "), "{why}");
+    assert!(
+        why.starts_with("the former s3 is dead and removed: "),
+        "{why}"
+    );
 }
 
 #[test]
@@ -340,7 +343,7 @@ fn voter_moves_after_proving_identity_at_new_address() {
         let scenario = scenario().responds_as(2, there.clone(), standing, false);
         let plan = scenario.plan();
         assert_eq!(plan.change, None, "{standing:?}");
-        assert!(plan.rejected[0].contains("s2 keeps its place"), "{plan:?}");
+        assert!(plan.rejected[0].contains("s2 stays at"), "{plan:?}");
     }
     // The real server responds through a relay, and reports its own address.
     let mut relayed = scenario();

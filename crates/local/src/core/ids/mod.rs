@@ -35,7 +35,7 @@ fn first_free_id(
     let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
     // An id that is too long ends the search.
     let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&taken));
-    free.next().expect("there are fewer checks than numbers")
+    free.next().expect("there are fewer checks than u32 values")
 }
 
 impl Core {
@@ -139,7 +139,7 @@ impl Core {
             let service = before.check.service_id.as_ref().map(ToString::to_string);
             tracing::warn!(
                 service,
-                "another service registers check {from}: this service's check of that id is now {to}, and takes reports under that id"
+                "another service registered check ID {from}: this service's check is now {to} and must be updated under that ID"
             );
         }
         if let Some(machine) = machine {
@@ -211,7 +211,7 @@ impl CheckIdAllocator {
                 })?,
             };
             self.requested.insert(key, Some(id.clone()));
-            tracing::warn!(%service, "the files ask for check id {requested} more than once: this service's check is {id}");
+            tracing::warn!(%service, "check ID {requested} is already in use: this service's check gets the ID {id}");
             check.id = Some(requested);
         }
         self.assigned.insert(id.clone(), Some(service.clone()));

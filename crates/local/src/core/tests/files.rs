@@ -215,7 +215,7 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
     let reserved = with(standalone("serfHealth", None));
     let program = with(located("p.json:7", script()));
     for (definitions, text) in [
-        (&consul, "consul.json:1: service id \"consul\" is kept"),
+        (&consul, "consul.json:1: service id \"consul\" is managed"),
         (&unknown, "x.json:1: ServiceID \"a\" does not exist"),
         (&reserved, "serfHealth.json:1: check id"),
         (

@@ -412,7 +412,7 @@ fn rejected_registration_changes_nothing() {
         (
             "Consul",
             vec![],
-            "service id \"Consul\" is kept by the servers themselves and cannot be registered",
+            "service id \"Consul\" is managed by the servers and cannot be registered",
         ),
     ] {
         let error = agent.try_register("site", id, &checks, true).unwrap_err();

@@ -216,7 +216,10 @@ fn result_of_replaced_definition_is_ignored() {
     agent.advance_secs(10);
     let start = agent.core.take_run(RunClass::Light).unwrap();
     agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
-    assert!(start.run.stop.is_cancelled(), "nobody waits for it");
+    assert!(
+        start.run.stop.is_cancelled(),
+        "the replaced run is cancelled"
+    );
     agent.finish("a", start.run.number, Status::Passing);
     assert_eq!(agent.checks(), ["a critical"]);
     // Once immediately, and once on schedule.

@@ -95,7 +95,7 @@ fn round_trip(records: &[Record]) -> Vec<Record> {
     let mut line = Vec::new();
     write(records, &mut line);
     assert_eq!(line.pop(), Some(b'\n'));
-    assert!(!line.contains(&b'\n'), "a line has no line break within");
+    assert!(!line.contains(&b'\n'), "a line contains no line break");
     read(&line).unwrap()
 }
 

@@ -199,7 +199,7 @@ async fn limited_read_is_bounded_in_size() {
         let entries: Vec<_> = (0..10).map(|index| command(1, index, 400_000)).collect();
         append(&mut log, entries.clone()).await.unwrap();
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
-        assert_eq!(read, entries[..2], "a megabyte");
+        assert_eq!(read, entries[..2], "a read is limited to 1 MiB");
         log.truncate_after(None).await.unwrap();
         append(&mut log, vec![command(1, 0, 3_000_000)])
             .await

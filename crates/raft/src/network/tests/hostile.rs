@@ -278,7 +278,7 @@ async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
         }
         crowd.push(connection);
     }
-    panic!("{} connections of one address", crowd.len());
+    panic!("{} connections were accepted from one address", crowd.len());
 }
 
 #[tokio::test]

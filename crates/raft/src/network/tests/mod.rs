@@ -434,7 +434,7 @@ async fn appends_are_pipelined_in_order() {
     };
     let last = tokio::select! {
         last = read => last,
-        () = all => unreachable!("it does not end"),
+        () = all => unreachable!("this future never completes"),
     };
     assert_eq!(last, (1..=100).collect::<Vec<_>>());
     assert_eq!(*fixture.node.appended.lock(), last);
@@ -490,7 +490,7 @@ async fn blocked_appends_do_not_block_heartbeats() {
         }
     };
     tokio::select! {
-        _ = stuck => unreachable!("it is held up"),
+        _ = stuck => unreachable!("the append is blocked"),
         () = beats => {}
     }
 }

@@ -54,7 +54,7 @@ async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
     let Response::Failed(text) = rejected else {
         panic!("{rejected:?}");
     };
-    assert_eq!(text, "a part before the beginning");
+    assert_eq!(text, "snapshot chunk without a transfer in progress");
     let begun = call(&mut connection, 16, Request::SnapshotBegin).await;
     assert!(matches!(begun, Response::SnapshotAck), "{begun:?}");
 }
@@ -93,7 +93,7 @@ async fn unacknowledged_chunk_times_out() {
         let start = clock::now();
         let sent = send::send_snapshot(&link, vote(1), snapshot);
         let sent = tokio::time::timeout(10 * CHUNK_TIMEOUT, sent).await;
-        let error = sent.expect("it gives up").unwrap_err().to_string();
+        let error = sent.expect("the send times out").unwrap_err().to_string();
         assert!(
             error.contains("timed out waiting for a snapshot chunk"),
             "{error}"
@@ -104,7 +104,7 @@ async fn unacknowledged_chunk_times_out() {
             "{elapsed:?}"
         );
     }
-    assert!(link.is_open(), "the server is there");
+    assert!(link.is_open(), "the server still answers pings");
 }
 
 #[tokio::test(start_paused = true)]

@@ -128,7 +128,7 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
         assert_eq!(batches.recv().await, Some((ServerId(3), 3)));
     };
     tokio::select! {
-        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("it has ended"),
+        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("the batcher exited"),
         () = scenario => {}
     }
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -149,7 +149,7 @@ async fn forwarded_commands_are_not_forwarded_again() {
         backlog: Quota::new(1 << 20),
     };
     let results = tokio::select! {
-        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("it has ended"),
+        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("the batcher exited"),
         results = inbox.submit(vec![command(); 2]) => results,
     };
     assert_eq!(
@@ -177,7 +177,7 @@ async fn each_caller_gets_its_own_outcomes() {
     let mut sender = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
     let scenario = async { tokio::join!(inbox.submit(vec![command(); 3]), one, two) };
     let (theirs, one, two) = tokio::select! {
-        () = &mut sender => panic!("it has ended"),
+        () = &mut sender => panic!("the batcher exited"),
         scenario = scenario => scenario,
     };
     let ours = [one.unwrap(), two.unwrap()];

@@ -107,7 +107,7 @@ impl SnapshotStore {
                     newest = newest.or_else(|| state.map(|state| LoadedSnapshot { meta, state }));
                 }
                 Err(error) => tracing::error!(
-                    "snapshot {} is passed over, an older one and the log take its place: {error}",
+                    "snapshot {} is skipped, an older one and the log are used instead: {error}",
                     path.display()
                 ),
             }
@@ -138,7 +138,7 @@ impl SnapshotStore {
             return Ok(());
         }
         let text = format!(
-            "{} MiB are free, and {} are needed",
+            "{} MiB are free, but {} MiB are needed",
             free >> 20,
             needed >> 20
         );

@@ -72,7 +72,7 @@ fn truncated_snapshot_is_skipped() {
         let (store, _) = directory.open();
         write_snapshot(&store, 8);
         let SnapshotImage::Disk(path) = write_snapshot(&store, 9) else {
-            panic!("it is on disk");
+            panic!("the snapshot is not on disk");
         };
         let whole = fs::read(path.as_path()).unwrap();
         fs::write(path.as_path(), &whole[..length.min(whole.len() - 1)]).unwrap();

@@ -147,7 +147,7 @@ async fn responses_over_the_per_peer_quota_become_errors() {
         .write_all(&request(2, "Test.Large", b"\x10"))
         .await
         .unwrap();
-    let error = "rpc: too many large answers wait to be taken, try again";
+    let error = "rpc: too many large responses are waiting to be sent, try again";
     let expected = response(2, "Test.Large", error, b"\x80");
     assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
     assert_eq!(listener.metrics.responses_rejected.get(), 1);

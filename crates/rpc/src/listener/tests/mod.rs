@@ -183,7 +183,7 @@ fn response(sequence: u64, method: &str, error: &str, body: &[u8]) -> Vec<u8> {
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<u8> {
     let mut bytes = vec![0; count];
     let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut bytes));
-    read.await.expect("bytes come in time").unwrap();
+    read.await.expect("the bytes arrive in time").unwrap();
     bytes
 }
 

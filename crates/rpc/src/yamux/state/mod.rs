@@ -225,7 +225,7 @@ impl MuxState {
             return Err(Violation("stream 0 opened"));
         }
         if self.streams.contains_key(&stream) {
-            return Err(Violation("a stream opened twice"));
+            return Err(Violation("duplicate SYN for a stream"));
         }
         // Opened and reset in one frame: there is nothing to accept.
         if header.flags.has(Flags::RST) {

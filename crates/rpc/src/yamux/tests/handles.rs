@@ -163,7 +163,10 @@ async fn dropping_a_mux_breaks_its_streams() {
         sender.try_send(stream).unwrap();
     });
     let timeout = tokio::time::timeout(Duration::from_secs(1), serving);
-    assert!(timeout.await.is_err(), "it runs until it is dropped");
+    assert!(
+        timeout.await.is_err(),
+        "the mux should run until it is dropped"
+    );
     opened.recv().await.unwrap().broken().await;
 }
 
@@ -326,7 +329,7 @@ async fn idle_connections_have_no_buffers() {
     for _ in 0..2 {
         let run = driver.run(|stream| streams.push(stream));
         let timeout = tokio::time::timeout(Duration::from_secs(1), run);
-        assert!(timeout.await.is_err(), "the session goes on");
+        assert!(timeout.await.is_err(), "the mux should stay open");
         streams[0].write_all(&vec![1; 50_000]).await.unwrap();
     }
     let sent: usize = peer.frames().await.iter().map(|f| f.payload.len()).sum();

@@ -26,7 +26,7 @@ impl Editor<'_> {
         let entry = self.node(node)?;
         if let Some(service) = &mut check.service_id {
             let instance = entry.instance(service);
-            let instance = instance.ok_or(InvariantViolation("a check without its service"))?;
+            let instance = instance.ok_or(InvariantViolation("a check's service is missing"))?;
             // IDs compare case-insensitively, so adopt the spelling that is already stored.
             *service = instance.service.id.clone();
         }
@@ -151,7 +151,7 @@ impl NodeEntry {
         let mut replaced = Vec::with_capacity(1);
         for (id, new) in lost.into_iter().chain(gained) {
             let before = self.instance(&id).cloned();
-            let before = before.ok_or(InvariantViolation("a check without its service"))?;
+            let before = before.ok_or(InvariantViolation("a check's service is missing"))?;
             let after = with_check(&before, old, new);
             self.instances.insert(ById(Arc::clone(&after)));
             replaced.push((before, after));

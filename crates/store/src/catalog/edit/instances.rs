@@ -215,10 +215,10 @@ impl Editor<'_> {
             return Ok(());
         }
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
-        let entry = entry.ok_or(InvariantViolation("an instance without its service"))?;
+        let entry = entry.ok_or(InvariantViolation("an instance's service is missing"))?;
         if !replaced && entry.instances.remove(&key).is_none() {
             return Err(InvariantViolation(
-                "an instance that its service does not know",
+                "an instance is missing from its service",
             ));
         }
         if affects.instances {

@@ -84,12 +84,12 @@ struct Affects {
 impl Editor<'_> {
     fn node(&self, name: &NodeName) -> Result<&Arc<NodeEntry>, InvariantViolation> {
         let entry = self.state.nodes.get(name);
-        entry.ok_or(InvariantViolation("a node that should exist does not"))
+        entry.ok_or(InvariantViolation("an expected node is missing"))
     }
 
     fn node_mut(&mut self, name: &NodeName) -> Result<&mut NodeEntry, InvariantViolation> {
         let entry = self.state.nodes.get_mut(name).map(Arc::make_mut);
-        entry.ok_or(InvariantViolation("a node that should exist does not"))
+        entry.ok_or(InvariantViolation("an expected node is missing"))
     }
 
     fn touch_node(&mut self, name: &NodeName) {
@@ -151,7 +151,7 @@ impl Editor<'_> {
         affects: Affects,
     ) -> Result<(), InvariantViolation> {
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
-        let entry = entry.ok_or(InvariantViolation("a service that should exist does not"))?;
+        let entry = entry.ok_or(InvariantViolation("an expected service is missing"))?;
         entry.touch(self.index, affects);
         self.add_watch_keys(name, affects);
         Ok(())

@@ -135,7 +135,7 @@ impl CatalogBuilder {
             return Err(InvariantViolation("nodes are not in order"));
         }
         if node.id.is_some_and(|id| self.state.ids.contains_key(&id)) {
-            return Err(InvariantViolation("two nodes with one id"));
+            return Err(InvariantViolation("two nodes have the same ID"));
         }
         let instances = decoded.instances.into_iter().map(|(row, checks)| {
             let instance = self.services.add_instance(row.service, |service| Instance {
@@ -178,7 +178,7 @@ fn attach_checks(
         if let Some(id) = &mut check.service_id {
             let position = instances.binary_search_by(|row| row.service.id.cmp(id));
             let position =
-                position.map_err(|_| InvariantViolation("a check without its service"))?;
+                position.map_err(|_| InvariantViolation("a check's service is missing"))?;
             let owner = &instances[position].service.id;
             if id.same_spelling(owner) {
                 // Share the ID's allocation.

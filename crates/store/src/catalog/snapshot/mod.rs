@@ -123,9 +123,9 @@ impl EntryDecoder {
             (NodePart::Instance(row), Some(host)) => host.add_instance(row)?,
             (NodePart::Check(row), Some(host)) => host.add_check(row)?,
             (NodePart::Instance(_), None) => {
-                Err(InvariantViolation("an instance without its node"))?;
+                Err(InvariantViolation("an instance precedes its node"))?;
             }
-            (NodePart::Check(_), None) => Err(InvariantViolation("a check without its node"))?,
+            (NodePart::Check(_), None) => Err(InvariantViolation("a check precedes its node"))?,
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl StateBuilder {
             Entry::End(counts) if self.declared.is_none() => self.declared = Some(counts),
             Entry::Generic => self.actual.generic += 1,
             Entry::Tables(_) | Entry::End(..) => {
-                return Err(InvariantViolation("an entry comes twice"));
+                return Err(InvariantViolation("duplicate entry"));
             }
             Entry::Service(row) => {
                 self.actual.services += 1;
@@ -184,7 +184,9 @@ impl StateBuilder {
         if self.declared != Some(self.actual) {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }
-        let header = self.header.ok_or(InvariantViolation("it has no indexes"))?;
+        let header = self
+            .header
+            .ok_or(InvariantViolation("the header is missing"))?;
         state.catalog = Arc::new(self.builder.finish(header.tables)?);
         state.applied = header.applied;
         Ok(state)

@@ -64,7 +64,7 @@ impl ServiceBuilders {
     ) -> Result<Arc<Instance>, InvariantViolation> {
         let position = self.positions.get(&service.name);
         let builder = position.and_then(|position| self.all.get_mut(*position));
-        let builder = builder.ok_or(InvariantViolation("an instance without its service"))?;
+        let builder = builder.ok_or(InvariantViolation("an instance's service is missing"))?;
         // Count tags once per run of instances that have the same ones, not once per instance.
         let same_tags = |last: &Arc<Instance>| last.service.tags == service.tags;
         if !builder.instances.last().is_some_and(same_tags) {
@@ -84,7 +84,7 @@ impl ServiceBuilders {
             // The last run of instances has not been counted yet.
             builder.count_tags(&mut self.tags, &mut self.totals);
             if builder.instances.is_empty() {
-                return Err(InvariantViolation("a service without instances"));
+                return Err(InvariantViolation("a service has no instances"));
             }
         }
         state.tags = self.tags;

@@ -287,8 +287,8 @@ fn stable_name_is_found_while_others_churn() {
     let lookups = std::thread::spawn(move || {
         let mut lookups = 0_u32;
         while !stopped.load(Ordering::Relaxed) || lookups == 0 {
-            let web = reader.dns().service(b"web").expect("web stays");
-            let n1 = reader.dns().node(b"n1").expect("n1 stays");
+            let web = reader.dns().service(b"web").expect("web is never removed");
+            let n1 = reader.dns().node(b"n1").expect("n1 is never removed");
             assert!(web.load().is_some() && n1.load().is_some());
             lookups += 1;
         }

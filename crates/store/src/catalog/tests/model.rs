@@ -65,7 +65,7 @@ impl Model {
                 }
                 true
             }
-            other => unreachable!("{other:?} is no operation of this model"),
+            other => unreachable!("the model does not support {other:?}"),
         });
         if !applied {
             *self = before;
@@ -592,9 +592,13 @@ fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) 
         let (before, after) = (old.index_of(&key), new.index_of(&key));
         assert!(before <= after, "{key:?} goes backwards");
         if old_model.render(&key) != model.render(&key) {
-            assert_eq!(after, new.applied(), "{key:?} changed and does not move");
+            assert_eq!(
+                after,
+                new.applied(),
+                "{key:?} changed but its index did not advance"
+            );
         } else if single && exists(&old, &key) && exists(&new, &key) {
-            assert_eq!(before, after, "{key:?} moves without a change");
+            assert_eq!(before, after, "{key:?} advanced without a change");
         }
     }
 }

@@ -413,7 +413,7 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     node.changed().await;
     tokio::select! {
         biased;
-        () = same.changed() => panic!("its index did not move"),
+        () = same.changed() => panic!("woken although its index did not advance"),
         () = std::future::ready(()) => {}
     }
 }

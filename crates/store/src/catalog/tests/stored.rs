@@ -388,7 +388,7 @@ fn declared_lengths_are_not_trusted() {
 fn errors_say_what_and_where() {
     let read = decode(&framed(1, 2, &body(2, &[0, 2, 0xff, 0xfe])));
     let error = read.unwrap_err().to_string();
-    assert_eq!(error, "malformed at byte 30: a text is not UTF-8");
+    assert_eq!(error, "malformed at byte 30: a string is not valid UTF-8");
     let mut bytes = framed(1, 2, &body(2, &[0, 1, b'a']));
     bytes[27] ^= 1;
     let error = decode(&bytes).unwrap_err().to_string();

@@ -182,7 +182,7 @@ async fn invalid_update_is_rejected() {
         ..update_request("n1", Some(&start))
     };
     for (request, text) in [
-        (update_request("n1", None), "field Coord: it is missing"),
+        (update_request("n1", None), "field Coord is missing"),
         (update_request("", Some(&start)), "Must provide node"),
         (
             update_request("n1", Some(&not_a_number)),

@@ -134,7 +134,7 @@ export function historyPage(visit) {
       button("Show older changes", () => visit.set({ limit: Math.min(10 * limit, LIMIT_MAX) }));
     return [
       longRows("changes", all, changeRow) ||
-        h("p", "No such change is known. During an upgrade, the history begins with the last server."),
+        h("p", "No matching changes. During an upgrade, the history starts once the last server is upgraded."),
       h("p", more),
     ];
   };
