@@ -45,14 +45,14 @@ fn memory() {
     let hundredth = instances / 100;
     let (before, start) = (support::resident_bytes(), clock::monotonic());
     let (writer, reader) = filled_catalog(hundredth, hundredth, 100);
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     let bytes = support::resident_bytes().saturating_sub(before);
     println!(
         "catalog/memory: {} bytes per instance at {instances} instances \
-         ({} MiB; filled in {took:.2?}, {:.2?} per instance)",
+         ({} MiB; filled in {elapsed:.2?}, {:.2?} per instance)",
         bytes / instances,
         bytes >> 20,
-        took / u32::try_from(instances).unwrap_or(u32::MAX),
+        elapsed / u32::try_from(instances).unwrap_or(u32::MAX),
     );
     snapshot(&reader.state(), instances);
     drop((writer, reader));

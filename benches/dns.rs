@@ -143,13 +143,27 @@ impl LazyResponder {
 fn single(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer");
     group.throughput(Throughput::Elements(1));
-    let mut one = LazyResponder::new((1, 1, 1), no_metadata);
-    let mut one_txt = LazyResponder::new((1, 1, 1), |_| {});
+    let mut single_instance = LazyResponder::new((1, 1, 1), no_metadata);
+    let mut single_instance_txt = LazyResponder::new((1, 1, 1), |_| {});
     let mut many = LazyResponder::new((100, 1, 1000), |_| {});
     let service = "service-0.service.consul";
     for (id, lazy, name, qtype, edns, answers) in [
-        ("srv/1", &mut one, service, SRV, Some(1232), 1..2),
-        ("srv/1_txt", &mut one_txt, service, SRV, Some(1232), 1..2),
+        (
+            "srv/1",
+            &mut single_instance,
+            service,
+            SRV,
+            Some(1232),
+            1..2,
+        ),
+        (
+            "srv/1_txt",
+            &mut single_instance_txt,
+            service,
+            SRV,
+            Some(1232),
+            1..2,
+        ),
         ("srv/3_of_1000", &mut many, service, SRV, None, 3..4),
     ] {
         let query = Query::new(name, qtype, edns);
@@ -159,7 +173,7 @@ fn single(criterion: &mut Criterion) {
         });
     }
     for (id, lazy, name, qtype, edns, answers) in [
-        ("a/1", &mut one, service, A, Some(1232), 1..2),
+        ("a/1", &mut single_instance, service, A, Some(1232), 1..2),
         ("a/3_of_1000", &mut many, service, A, None, 3..4),
     ] {
         let query = Query::new(name, qtype, edns);

@@ -149,7 +149,7 @@ fn count_allocations<H: Handler>(
         ..Config::default()
     };
     let handle = {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         dns::start(
             &config,
             StaticZones::none(),
@@ -228,21 +228,21 @@ fn udp_query_does_not_allocate() {
     assert_eq!(allocations, 0, "without batching");
 
     let sources = sources();
-    let real = move || Responder::new(sources.clone());
-    for (what, name, record) in [
+    let responder = move || Responder::new(sources.clone());
+    for (case, name, record) in [
         ("SRV", "web.service.consul", 33),
         ("A", "web.service.consul", 1),
         ("A of a tag", "v1.web.service.dc1.consul", 1),
         ("RFC 2782 SRV", "_web._tcp.service.consul", 33),
     ] {
         let queries = [query(name, record)];
-        let allocations = count_allocations(&["127.0.0.1"], true, real.clone(), &queries, 3);
-        assert_eq!(allocations, 0, "{what}");
+        let allocations = count_allocations(&["127.0.0.1"], true, responder.clone(), &queries, 3);
+        assert_eq!(allocations, 0, "{case}");
     }
-    let one = [
+    let single_record_queries = [
         query("node-7.node.consul", 1),
         query("7.0.0.10.in-addr.arpa", 12),
     ];
-    let allocations = count_allocations(&["0.0.0.0"], true, real, &one, 1);
+    let allocations = count_allocations(&["0.0.0.0"], true, responder, &single_record_queries, 1);
     assert_eq!(allocations, 0, "nodes and reverse names");
 }

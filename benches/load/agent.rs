@@ -94,11 +94,11 @@ impl Agent {
         launch: Launch,
     ) -> Result<Self> {
         let agent = Self::spawn(bench, program, launch)?;
-        let leads = async || {
+        let has_leader = async || {
             ensure!(agent.get("/v1/status/leader").await? != "", "no leader");
             Ok(())
         };
-        agent.daemon.wait_until(leads).await?;
+        agent.daemon.wait_until(has_leader).await?;
         Ok(agent)
     }
 

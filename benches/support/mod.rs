@@ -74,21 +74,21 @@ pub(crate) fn fill(
     instances_per_service: usize,
 ) {
     let mut batch = Vec::with_capacity(BATCH);
-    let mut put = |operation, last| {
+    let mut push = |operation, last| {
         batch.push(operation);
         if batch.len() == BATCH || last {
             apply(writer, batch.drain(..));
         }
     };
     for number in 0..nodes {
-        put(register_node(number), number + 1 == nodes);
+        push(register_node(number), number + 1 == nodes);
     }
     for service in 0..services {
         for instance in 0..instances_per_service {
             let number = service * instances_per_service + instance;
             let last = number + 1 == services * instances_per_service;
             let operation = register(number % nodes, service, number, Status::Passing);
-            put(operation, last);
+            push(operation, last);
         }
     }
 }

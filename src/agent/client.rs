@@ -45,13 +45,13 @@ pub(super) fn open_api(
     let views = api.start_views(writer, reader.clone(), on_contact, metrics, tasks);
     let views_handle = views.clone();
     let datacenter = config.identity.datacenter.clone();
-    watch_servers(&membership.lan, datacenter, tasks, move |found| {
-        servers.set_consul(found.has_consul);
-        servers.set(&found.alive, &found.failed);
-        if !found.alive_changed {
+    watch_servers(&membership.lan, datacenter, tasks, move |current| {
+        servers.set_consul(current.has_consul);
+        servers.set(&current.alive, &current.failed);
+        if !current.alive_changed {
             return;
         }
-        tracing::info!(target: "herald::agent", "known servers: {:?}", found.alive);
+        tracing::info!(target: "herald::agent", "known servers: {:?}", current.alive);
         if let Some(views) = &views_handle {
             views.servers_changed();
         }
@@ -81,12 +81,12 @@ pub(super) fn other_servers(
     tasks: &Tasks,
 ) -> Servers {
     let servers = Servers::new(&config.rpc_pool, metrics, tasks);
-    let (tracked, own) = (servers.clone(), config.api.address);
+    let (tracked, local_address) = (servers.clone(), config.api.address);
     let datacenter = config.identity.datacenter.clone();
-    watch_servers(lan, datacenter, tasks, move |found| {
-        let mut others = found.alive.clone();
-        others.retain(|address| *address != own);
-        tracked.set(&others, &found.failed);
+    watch_servers(lan, datacenter, tasks, move |current| {
+        let mut others = current.alive.clone();
+        others.retain(|address| *address != local_address);
+        tracked.set(&others, &current.failed);
     });
     servers
 }
@@ -96,8 +96,8 @@ pub(super) fn other_servers(
 pub(super) fn sync_on_server_change(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
     let local = local.clone();
     let datacenter = config.identity.datacenter.clone();
-    watch_servers(lan, datacenter, tasks, move |found| {
-        if found.alive_changed {
+    watch_servers(lan, datacenter, tasks, move |current| {
+        if current.alive_changed {
             local.servers_changed();
         }
     });
@@ -128,15 +128,15 @@ fn watch_servers(
         let mut changed = lan.members_changed();
         let mut known = ServerAddresses::default();
         loop {
-            let mut found = server_addresses(&lan.members(), &datacenter);
-            found.alive_changed = found.alive != known.alive;
+            let mut current = server_addresses(&lan.members(), &datacenter);
+            current.alive_changed = current.alive != known.alive;
             // Most member changes concern clients, and need no callback.
-            if found.alive_changed
-                || found.failed != known.failed
-                || found.has_consul != known.has_consul
+            if current.alive_changed
+                || current.failed != known.failed
+                || current.has_consul != known.has_consul
             {
-                on_change(&found);
-                known = found;
+                on_change(&current);
+                known = current;
             }
             if changed.changed().await.is_err() {
                 return;
@@ -159,13 +159,13 @@ fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddres
     let alive = addresses(MemberStatus::Alive);
     let mut failed = addresses(MemberStatus::Failed);
     failed.retain(|address| !alive.contains(address));
-    let is_foreign =
+    let is_consul_server =
         |it: &Member| it.status == MemberStatus::Alive && is_non_herald_server(&it.tags);
     ServerAddresses {
         alive,
         failed,
         alive_changed: false,
-        has_consul: members.iter().any(is_foreign),
+        has_consul: members.iter().any(is_consul_server),
     }
 }
 
@@ -210,12 +210,12 @@ mod tests {
             member("", "dc1", MemberStatus::Alive),
             client,
         ];
-        let found = server_addresses(&members, &"dc1".parse().unwrap());
+        let current = server_addresses(&members, &"dc1".parse().unwrap());
         let addresses = |ports: &[u16]| {
             let addresses = ports.iter().map(|port| (Ipv4Addr::LOCALHOST, *port).into());
             addresses.collect::<Vec<SocketAddr>>()
         };
-        assert_eq!(found.alive, addresses(&[8300, 8302]));
-        assert_eq!(found.failed, addresses(&[8303]));
+        assert_eq!(current.alive, addresses(&[8300, 8302]));
+        assert_eq!(current.failed, addresses(&[8303]));
     }
 }

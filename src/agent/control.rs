@@ -178,7 +178,7 @@ impl AgentControl {
             ("acl", "disabled".to_owned()),
             ("bootstrap", self.bootstrap.to_string()),
             ("known_datacenters", datacenters.len().to_string()),
-            ("leader", self.leads().to_string()),
+            ("leader", self.is_leader().to_string()),
             ("leader_addr", leader_text.unwrap_or_default()),
             ("server", self.description.server.to_string()),
         ])
@@ -226,8 +226,8 @@ impl AgentControl {
     }
 
     fn pool(&self, wan: bool) -> Option<&Pool> {
-        let Membership { lan, wan: all } = &self.controls.membership;
-        if wan { all.as_ref() } else { Some(lan) }
+        let Membership { lan, wan: wan_pool } = &self.controls.membership;
+        if wan { wan_pool.as_ref() } else { Some(lan) }
     }
 
     /// Returns a gossip pool's statistics.
@@ -236,7 +236,7 @@ impl AgentControl {
         stats.into_iter().flatten().collect()
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.raft
             .as_ref()
             .is_some_and(|raft| raft.status().is_leader())

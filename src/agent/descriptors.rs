@@ -60,21 +60,21 @@ pub(super) fn apportion(
 /// With a low connection limit, caps any one address at three quarters of it, whatever is
 /// configured.
 pub(super) fn cap_per_client_limits(config: &mut Config) {
-    let bound = |per_client: &mut usize, all: usize| {
-        if all < LOW_CONNECTION_LIMIT {
-            *per_client = (*per_client).min(all - all / 4);
+    let cap = |per_client: &mut usize, total: usize| {
+        if total < LOW_CONNECTION_LIMIT {
+            *per_client = (*per_client).min(total - total / 4);
         }
     };
     let http = &mut config.http;
-    let (limit, all) = (&mut http.max_connections_per_client, http.max_connections);
-    bound(&mut limit.remote, all);
+    let (limit, total) = (&mut http.max_connections_per_client, http.max_connections);
+    cap(&mut limit.remote, total);
     // The loopback default is high enough to exhaust even a limit that is not low.
-    limit.loopback = limit.loopback.min(limit.remote.max(all - all / 4));
+    limit.loopback = limit.loopback.min(limit.remote.max(total - total / 4));
     if let Some(dns::Config { tcp, .. }) = &mut config.dns {
-        bound(&mut tcp.max_client_connections, tcp.max_connections);
+        cap(&mut tcp.max_client_connections, tcp.max_connections);
     }
     if let Some(rpc) = &mut config.rpc {
-        bound(&mut rpc.max_conns_per_client, rpc.max_connections);
+        cap(&mut rpc.max_conns_per_client, rpc.max_connections);
     }
 }
 

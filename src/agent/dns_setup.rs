@@ -23,7 +23,7 @@ pub(super) struct ActiveDnsSettings {
     /// The zone that this server publishes while it leads. Each reload sends it again.
     pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
     /// Origins of the static zones, which are loaded once.
-    slow_zones: Vec<String>,
+    static_origins: Vec<String>,
     recursors: dns::Recursors,
 }
 
@@ -47,12 +47,12 @@ impl PendingDnsSettings {
 
 impl ActiveDnsSettings {
     fn new(options: dns::Options, recursors: dns::Recursors) -> Result<Self, dns::SettingsError> {
-        let slow_zones = options.static_zones.clone();
+        let static_origins = options.static_zones.clone();
         let PendingDnsSettings(settings, zone) = PendingDnsSettings::new(options)?;
         Ok(Self {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             zone: watch::Sender::new(zone),
-            slow_zones,
+            static_origins,
             recursors,
         })
     }
@@ -64,7 +64,7 @@ impl ActiveDnsSettings {
     ) -> Result<PendingDnsSettings, dns::SettingsError> {
         let mut options = options.clone();
         // Static zones are not reloaded, so carry over their origins.
-        options.static_zones.clone_from(&self.slow_zones);
+        options.static_zones.clone_from(&self.static_origins);
         PendingDnsSettings::new(options)
     }
 
@@ -104,12 +104,12 @@ pub(super) async fn start(
     let mut options = config.dns_options.clone();
     options.static_zones = zones.origins().to_vec();
     let recursors = dns::Recursors::new(listen.slow.max_forwarded, metrics, tasks);
-    let answers = ActiveDnsSettings::new(options, recursors.clone())?;
-    let settings = Arc::clone(&answers.settings);
+    let active = ActiveDnsSettings::new(options, recursors.clone())?;
+    let settings = Arc::clone(&active.settings);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     // Only a server is a primary for zone transfers.
     if config.identity.server {
-        let (addresses, reloaded) = (listen.addresses.clone(), answers.zone.subscribe());
+        let (addresses, reloaded) = (listen.addresses.clone(), active.zone.subscribe());
         primary.start_notifying(addresses, Arc::clone(&settings), reloaded, tasks);
     }
     let slow_path_sources = dns::SlowPathSources {
@@ -139,7 +139,7 @@ pub(super) async fn start(
     let handle = dns::start(listen, slow_path_sources, handlers, metrics, tasks)?;
     Ok(Some(DnsHandles {
         handle,
-        settings: answers,
+        settings: active,
         explainer,
     }))
 }

@@ -109,10 +109,10 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     loop {
         // Mark as seen before reading, so that a change in between wakes the wait below.
         changed.mark_unchanged();
-        let lost = !knows_server(&pool.members(), pool.name());
+        let is_isolated = !knows_server(&pool.members(), pool.name());
         // Log once per outage: the flag resets when a server is known again.
-        logged &= lost;
-        if lost && due <= clock::now() {
+        logged &= is_isolated;
+        if is_isolated && due <= clock::now() {
             let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
             due = clock::now() + join.interval;
             if reached == 0 && !logged {
@@ -128,7 +128,7 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
             continue;
         }
         tokio::select! {
-            () = tokio::time::sleep_until(due), if lost => {}
+            () = tokio::time::sleep_until(due), if is_isolated => {}
             more = changed.changed() => if more.is_err() {
                 return;
             }
@@ -136,10 +136,10 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     }
 }
 
-/// Returns whether a server other than `own` is alive.
-fn knows_server(members: &[Member], own: &str) -> bool {
+/// Returns whether a server other than `local` is alive.
+fn knows_server(members: &[Member], local: &str) -> bool {
     let mut alive = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
-    alive.any(|member| member.name != own && Role::from_tags(&member.tags) == Role::Server)
+    alive.any(|member| member.name != local && Role::from_tags(&member.tags) == Role::Server)
 }
 
 /// Flood-joins: joins every server of this datacenter that the LAN pool knows in the WAN pool too.
@@ -255,10 +255,10 @@ mod tests {
         let mut other = server("other", "dc1", None);
         let mut client = server("client", "dc1", None);
         std::sync::Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
-        let own = server("own", "dc1", None);
-        assert!(knows_server(&[own.clone(), other.clone()], "own"));
+        let local = server("own", "dc1", None);
+        assert!(knows_server(&[local.clone(), other.clone()], "own"));
         other.status = MemberStatus::Failed;
-        assert!(!knows_server(&[own, client, other], "own"));
+        assert!(!knows_server(&[local, client, other], "own"));
     }
 
     #[test]

@@ -43,9 +43,9 @@ pub enum KeyringFileError {
 /// [`KeyringFileError`].
 pub(super) fn open(
     file: Option<&Path>,
-    given: Option<&Key>,
+    configured: Option<&Key>,
 ) -> Result<Option<Keyring>, KeyringFileError> {
-    let new = given.cloned().map(Keyring::new);
+    let new = configured.cloned().map(Keyring::new);
     let Some(path) = file else {
         return Ok(new);
     };
@@ -72,8 +72,8 @@ fn create_parent_directory(file: &Path) -> Result<(), KeyringFileError> {
         return Ok(());
     };
     let mut builder = fs::DirBuilder::new();
-    let made = builder.recursive(true).mode(0o700).create(directory);
-    made.map_err(|source| KeyringFileError::Directory {
+    let created = builder.recursive(true).mode(0o700).create(directory);
+    created.map_err(|source| KeyringFileError::Directory {
         path: directory.to_owned(),
         source,
     })
@@ -118,15 +118,15 @@ mod tests {
         let file = directory.file();
         assert_eq!(open(Some(&file), None).unwrap(), None);
         assert!(!file.exists());
-        let made = open(Some(&file), Some(&key(1))).unwrap();
-        assert_eq!(made, Some(Keyring::new(key(1))));
+        let created = open(Some(&file), Some(&key(1))).unwrap();
+        assert_eq!(created, Some(Keyring::new(key(1))));
         let permissions = fs::metadata(&file).unwrap().permissions();
         assert_eq!(permissions.mode() & 0o777, 0o600);
         let list: Vec<String> = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         assert_eq!(list, ["AQEBAQEBAQEBAQEBAQEBAQ=="]);
         // From now on the file takes precedence over the given key.
-        assert_eq!(open(Some(&file), None).unwrap(), made);
-        assert_eq!(open(Some(&file), Some(&key(2))).unwrap(), made);
+        assert_eq!(open(Some(&file), None).unwrap(), created);
+        assert_eq!(open(Some(&file), Some(&key(2))).unwrap(), created);
     }
 
     #[test]

@@ -32,10 +32,10 @@ impl ExitSignal {
     }
 
     /// Requests the exit. The first reason wins.
-    pub(super) fn trigger(&self, end: ExitReason) {
+    pub(super) fn trigger(&self, reason: ExitReason) {
         self.0.send_if_modified(|current| {
             let first = current.is_none();
-            current.get_or_insert(end);
+            current.get_or_insert(reason);
             first
         });
     }
@@ -43,9 +43,9 @@ impl ExitSignal {
     /// Waits until an exit is requested.
     pub(super) async fn wait(&self) -> ExitReason {
         let mut current = self.0.subscribe();
-        let end = current.wait_for(Option::is_some).await;
-        let end = end.ok().and_then(|end| end.clone());
-        end.expect("self holds the sender, and wait_for saw a reason")
+        let reason = current.wait_for(Option::is_some).await;
+        let reason = reason.ok().and_then(|reason| reason.clone());
+        reason.expect("self holds the sender, and wait_for saw a reason")
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) struct RaftMembership {
     /// The server's Raft handle.
     pub(super) raft: Raft,
     /// How long to wait for the other servers to remove it.
-    pub(super) drain: Duration,
+    pub(super) drain_timeout: Duration,
 }
 
 /// Coordinates the agent's graceful leave.
@@ -200,9 +200,9 @@ impl RaftMembership {
         }
         let voters = status.servers.iter().filter(|server| server.voter).count();
         let limit = if voters == 2 {
-            self.drain.max(TWO_VOTER_REMOVAL_TIMEOUT)
+            self.drain_timeout.max(TWO_VOTER_REMOVAL_TIMEOUT)
         } else {
-            self.drain
+            self.drain_timeout
         };
         let mut status = self.raft.subscribe_status();
         // The server votes on its own removal, but may never learn that it was committed.
@@ -210,7 +210,9 @@ impl RaftMembership {
             status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
         let proposed = tokio::time::timeout(limit, proposed).await.is_ok();
         let removed = status.wait_for(|status| !is_voter(self.id, status));
-        let removed = tokio::time::timeout(self.drain, removed).await.is_ok();
+        let removed = tokio::time::timeout(self.drain_timeout, removed)
+            .await
+            .is_ok();
         if !proposed && !removed {
             tracing::warn!(
                 target: "herald::agent",
@@ -240,14 +242,14 @@ mod tests {
     async fn first_exit_reason_wins() {
         let exit = ExitSignal::new();
         let (waiting, current) = (exit.clone(), exit.clone());
-        let ((), end) = tokio::join!(
+        let ((), reason) = tokio::join!(
             async move {
                 current.trigger(ExitReason::Failed("x".to_owned()));
                 current.trigger(ExitReason::Left);
             },
             waiting.wait()
         );
-        assert_eq!(end, ExitReason::Failed("x".to_owned()));
-        assert_eq!(exit.wait().await, end);
+        assert_eq!(reason, ExitReason::Failed("x".to_owned()));
+        assert_eq!(exit.wait().await, reason);
     }
 }

@@ -202,7 +202,7 @@ fn targets(level: Level) -> Targets {
         Level::Debug => LevelFilter::DEBUG,
         Level::Trace => LevelFilter::TRACE,
     };
-    let consensus = if level < LevelFilter::TRACE {
+    let openraft_level = if level < LevelFilter::TRACE {
         LevelFilter::OFF
     } else {
         LevelFilter::WARN
@@ -210,7 +210,7 @@ fn targets(level: Level) -> Targets {
     Targets::new()
         // Targets match by prefix, so this also covers the `herald_*` crates.
         .with_target("herald", level)
-        .with_target(OPENRAFT_TARGET, consensus)
+        .with_target(OPENRAFT_TARGET, openraft_level)
         .with_default(level.min(LevelFilter::from_level(MAX_LIBRARY_LEVEL)))
 }
 
@@ -346,7 +346,7 @@ mod tests {
                 file: None,
             },
         );
-        let (subscriber, _dial) = subscriber(&log, LogGate::default(), &monitor);
+        let (subscriber, _level_handle) = subscriber(&log, LogGate::default(), &monitor);
         // Libraries may always warn, at most as much as the agent itself.
         assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::ERROR));
         let listener = monitor.listen(EventLevel::TRACE, Format::Plain).unwrap();

@@ -348,7 +348,7 @@ async fn start_components(
     let started = opened.dns;
     let dns = started.as_ref().map(|started| started.handle.clone());
     let explainer = started.as_ref().map(|started| started.explainer.clone());
-    let parts = reload::ReloadTargets {
+    let reload_targets = reload::ReloadTargets {
         local: local.clone(),
         dns_settings: started.map(|started| started.settings),
         capacity: Arc::clone(api.capacity()),
@@ -356,7 +356,7 @@ async fn start_components(
         log_level: log.level,
         tasks: layers.front.clone(),
     };
-    let reloader = Arc::new(reload::Reloader::new(config, parts));
+    let reloader = Arc::new(reload::Reloader::new(config, reload_targets));
     let control: Arc<dyn Control> = Arc::new(control::AgentControl::new(
         config,
         (api.clone(), raft.clone()),

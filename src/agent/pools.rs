@@ -106,8 +106,8 @@ fn load_keyring(
     gossip: &Gossip,
 ) -> Result<Option<Keyring>, KeyringFileError> {
     let keys = keyring_file::open(pool.keyring_file.as_deref(), gossip.encrypt.as_ref())?;
-    if let (Some(keys), Some(given)) = (&keys, &gossip.encrypt)
-        && !keys.keys().contains(given)
+    if let (Some(keys), Some(configured)) = (&keys, &gossip.encrypt)
+        && !keys.keys().contains(configured)
     {
         tracing::warn!(
             target: "herald::agent",

@@ -140,7 +140,7 @@ impl Reloader {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
         // Compare with the values at startup, so that the warning repeats until a restart.
-        let keys = self
+        let changed_keys = self
             .initial_values
             .needing_restart(&new.restart_keys)
             .join(", ");
@@ -168,10 +168,10 @@ impl Reloader {
         let meta = next.local.node.meta.clone();
         *running = next;
         self.targets.local.set_meta(meta).await;
-        if !keys.is_empty() {
+        if !changed_keys.is_empty() {
             tracing::warn!(
                 target: "herald::agent",
-                "these settings have changed since startup and require a restart: {keys}"
+                "these settings have changed since startup and require a restart: {changed_keys}"
             );
         }
         Ok(())

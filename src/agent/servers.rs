@@ -38,10 +38,10 @@ impl AddressHints for GossipPeers {
         let servers = members.iter().filter_map(tags::Server::from_member);
         let mut same = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
         // A renamed machine has two members with the same ID; prefer the alive one.
-        let last = same
+        let alive = same
             .clone()
             .find(|server| server.status == MemberStatus::Alive);
-        last.or_else(|| same.next()).map(|server| server.address)
+        alive.or_else(|| same.next()).map(|server| server.address)
     }
 }
 
@@ -70,10 +70,10 @@ fn local_server(config: &Config) -> LocalServer {
 /// Starts cluster bootstrap and autopilot. A server that bootstraps alone is the leader when this
 /// returns, so that later components find one.
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
-    let own = local_server(config);
+    let local = local_server(config);
     // With join addresses it first looks for an existing cluster, which startup does not wait for.
-    let alone = own.bootstrap && !own.has_join_addresses && !raft.status().is_initialized();
-    leader::start_servers(own, lan.clone(), raft, tasks);
+    let alone = local.bootstrap && !local.has_join_addresses && !raft.status().is_initialized();
+    leader::start_servers(local, lan.clone(), raft, tasks);
     if alone {
         let mut status = raft.subscribe_status();
         let leads = status.wait_for(|status| status.is_leader());
@@ -125,12 +125,12 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
         }
         for pool in std::iter::once(lan).chain(wan) {
             let members = pool.members();
-            let Some(own) = members.iter().find(|it| it.name == pool.name()) else {
+            let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
                 continue;
             };
-            let mut own = Arc::unwrap_or_clone(Arc::clone(&own.tags));
-            own.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
-            if let Err(error) = pool.set_tags(own).await {
+            let mut local = Arc::unwrap_or_clone(Arc::clone(&local.tags));
+            local.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
+            if let Err(error) = pool.set_tags(local).await {
                 tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
             }
         }
@@ -142,27 +142,27 @@ pub(super) fn raft_membership(config: &Config, raft: Option<&Raft>) -> Option<Ra
     raft.map(|raft| RaftMembership {
         id: config.raft.id,
         raft: raft.clone(),
-        drain: config.leave.drain,
+        drain_timeout: config.leave.drain,
     })
 }
 
 /// Keeps `freshness`, the staleness of the state that DNS serves, up to date.
 pub(super) fn track_freshness(
-    own: ServerId,
+    local: ServerId,
     raft: &Raft,
     freshness: &Arc<Freshness>,
     tasks: &Tasks,
 ) {
     let status = raft.status();
     // Update once before returning, so that the first query sees the current state.
-    update_freshness(own, &status, freshness);
-    tasks.spawn(freshness_loop(own, raft.clone(), Arc::clone(freshness)));
+    update_freshness(local, &status, freshness);
+    tasks.spawn(freshness_loop(local, raft.clone(), Arc::clone(freshness)));
 }
 
-async fn freshness_loop(own: ServerId, raft: Raft, freshness: Arc<Freshness>) {
+async fn freshness_loop(local: ServerId, raft: Raft, freshness: Arc<Freshness>) {
     let mut status = raft.subscribe_status();
     loop {
-        update_freshness(own, &raft.status(), &freshness);
+        update_freshness(local, &raft.status(), &freshness);
         tokio::select! {
             () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
             () = changed(&mut status) => {}
@@ -177,8 +177,8 @@ async fn changed(status: &mut watch::Receiver<Arc<Status>>) {
     }
 }
 
-fn update_freshness(own: ServerId, status: &Status, freshness: &Freshness) {
-    if status.has_state(own) {
+fn update_freshness(local: ServerId, status: &Status, freshness: &Freshness) {
+    if status.has_state(local) {
         freshness.set_loaded();
     }
     if status.is_leader() {

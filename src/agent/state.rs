@@ -56,10 +56,10 @@ pub(super) async fn open_server(
     // DNS starts before the API exists; `open` fills this cell later.
     let leader = Arc::new(OnceLock::new());
     let upstream = dns::Upstream::Leader(Arc::clone(&leader), dns::PreparedQueryLimiter::default());
-    let memory = (reader.clone(), Arc::clone(&freshness));
+    let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
     let upstream = (upstream, datacenters.clone());
-    let dns = dns_setup::start(config, memory, upstream, metrics, &layers.front).await?;
+    let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
     let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
     Ok(Some(ServerStorage {
         writer,
@@ -153,12 +153,12 @@ async fn open_client(
             dns::PreparedQueryLimiter::default(),
         )
     });
-    let memory = (reader.clone(), Arc::clone(&freshness));
+    let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
     datacenters.attach(&api, reader.clone(), metrics, tasks);
     let dns = dns_setup::start(
         config,
-        memory,
+        catalog,
         (upstream, datacenters),
         metrics,
         &layers.front,

@@ -28,8 +28,8 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
         let mut known = BTreeSet::new();
         loop {
             changed.mark_unchanged();
-            let now = streaming_members(&lan.members());
-            for (name, build) in now.difference(&known) {
+            let current = streaming_members(&lan.members());
+            for (name, build) in current.difference(&known) {
                 tracing::warn!(
                     target: "herald::agent",
                     "{name} runs Consul {build}: set use_streaming_backend = false in its \
@@ -37,7 +37,7 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
                      no instances"
                 );
             }
-            known = now;
+            known = current;
             // Sleep first, so that a burst of member changes causes one scan.
             tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             if changed.changed().await.is_err() {

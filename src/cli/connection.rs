@@ -142,16 +142,16 @@ impl ConnectionFlags {
         ];
         flags
             .iter()
-            .find(|(_, given)| *given)
+            .find(|(_, explicit)| *explicit)
             .map(|(flag, _)| *flag)
     }
 
     fn read_token(&self) -> Result<Option<String>> {
         let file = self.token_file.clone();
         // Precedence: `-token`, `-token-file`, the token file variable, the token variable.
-        let given = self.token.clone().filter(|token| !token.is_empty());
-        if given.is_some() {
-            return Ok(given);
+        let explicit = self.token.clone().filter(|token| !token.is_empty());
+        if explicit.is_some() {
+            return Ok(explicit);
         }
         let Some(file) = file.or_else(|| value("HTTP_TOKEN_FILE")) else {
             return Ok(value("HTTP_TOKEN"));

@@ -91,8 +91,8 @@ impl Recipients {
             ("service", &self.service),
             ("tag", &self.tag),
         ];
-        let given = filters.iter().filter(|(_, filter)| !filter.is_empty());
-        parameters.extend(given.map(|(name, filter)| format!("{name}={}", encode(filter))));
+        let non_empty = filters.iter().filter(|(_, filter)| !filter.is_empty());
+        parameters.extend(non_empty.map(|(name, filter)| format!("{name}={}", encode(filter))));
         let path = with_query(&format!("/v1/event/fire/{}", encode(name)), &parameters);
         let fired = client.read::<FiredEvent>(Method::PUT, &path, payload).await;
         Ok(fired.context("Error firing event")?.1.id)

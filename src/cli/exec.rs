@@ -122,12 +122,12 @@ impl Options {
         let session = self.create_session(client, &sessions).await;
         let session = session.context("Failed to create session")?;
         self.print_verbose(&format!("Created remote execution session: {}", session.id));
-        let address = JobLocation {
+        let location = JobLocation {
             prefix: self.prefix.clone(),
             session: session.id.clone(),
         };
         let outcome = tokio::select! {
-            outcome = self.submit_and_collect(client, &address, job) => outcome,
+            outcome = self.submit_and_collect(client, &location, job) => outcome,
             Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
             () = interruption.wait() => Err(anyhow!("Interrupted")),
         };
@@ -166,21 +166,21 @@ impl Options {
     async fn submit_and_collect(
         &self,
         client: &HttpClient,
-        address: &JobLocation,
+        location: &JobLocation,
         job: &Job,
     ) -> Result<bool> {
         let keys = KvClient::new(client.clone(), self.read.parameters());
-        let (key, value) = (address.job_key(), serde_json::to_vec(job)?);
+        let (key, value) = (location.job_key(), serde_json::to_vec(job)?);
         // Lock the key with the session, so that the job is deleted if this command dies.
         let stored = keys
-            .put(&key, &value, 0, Condition::Acquire(&address.session))
+            .put(&key, &value, 0, Condition::Acquire(&location.session))
             .await;
         let stored = stored.context("Failed to create job file")?;
         ensure!(stored, "Failed to create job file: {key} is locked");
         self.print_verbose("Uploaded remote execution spec");
         // Consul agents first try a stale read of the job, so let it replicate.
         tokio::time::sleep(self.wait_repl).await;
-        let (payload, parameters) = (serde_json::to_string(address)?, self.read.datacenter());
+        let (payload, parameters) = (serde_json::to_string(location)?, self.read.datacenter());
         let id = self
             .recipients
             .fire(client, REMOTE_EXEC_EVENT, payload, parameters)
@@ -188,7 +188,7 @@ impl Options {
         self.print_verbose(&format!("Fired remote execution event: {id}"));
 
         let start = clock::now();
-        let progress = self.collect_replies(&keys, address).await;
+        let progress = self.collect_replies(&keys, location).await;
         let progress = progress.context("Failed to read results")?;
         let (finished, started) = (progress.codes.len(), progress.outputs.len());
         for (node, mut output) in progress.outputs {
@@ -206,10 +206,10 @@ impl Options {
     }
 
     /// Prints replies as they arrive, until none has arrived for the wait time.
-    async fn collect_replies(&self, keys: &KvClient, address: &JobLocation) -> Result<Progress> {
+    async fn collect_replies(&self, keys: &KvClient, location: &JobLocation) -> Result<Progress> {
         let (mut progress, mut seen) = (Progress::default(), BTreeSet::new());
         let (directory, mut index, mut deadline) =
-            (address.key_prefix(), 0, clock::now() + self.wait);
+            (location.key_prefix(), 0, clock::now() + self.wait);
         loop {
             let wait = deadline.saturating_duration_since(clock::now());
             let listed = keys
@@ -217,13 +217,13 @@ impl Options {
                 .await?;
             index = listed.index;
             // The list always has every key, so skip those that were already printed.
-            let new = listed
+            let unseen = listed
                 .content
                 .iter()
                 .filter(|key| seen.insert((*key).clone()));
             // Sort by reply kind: in key order, an exit code would precede the output.
-            let replies = new
-                .filter_map(|key| address.parse_reply_key(key))
+            let replies = unseen
+                .filter_map(|key| location.parse_reply_key(key))
                 .sorted()
                 .collect_vec();
             if replies.is_empty() && clock::now() >= deadline {
@@ -234,7 +234,7 @@ impl Options {
                     // An acknowledgement has no content, which saves a request.
                     Reply::Ack => None,
                     _ => {
-                        keys.get(&address.reply_key(node, reply), None)
+                        keys.get(&location.reply_key(node, reply), None)
                             .await?
                             .content
                     }

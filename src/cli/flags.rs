@@ -55,7 +55,7 @@ fn normalise(
     arguments: &[String],
 ) -> Result<Option<Vec<String>>, String> {
     // clap expects the program's name as the first argument.
-    let (mut normalised, mut others) = (vec![command.get_name().to_owned()], Vec::new());
+    let (mut normalised, mut operands) = (vec![command.get_name().to_owned()], Vec::new());
     let mut positionals = command.get_positionals();
     let runs_program = positionals.any(Arg::is_trailing_var_arg_set);
     let takes_value = command
@@ -67,7 +67,7 @@ fn normalise(
             break;
         }
         let Some(flag) = strip_dashes(argument) else {
-            others.push(argument.clone());
+            operands.push(argument.clone());
             // Everything after a program's name belongs to that program.
             if runs_program {
                 break;
@@ -82,7 +82,7 @@ fn normalise(
             match flag {
                 "h" | "help" => return Ok(None),
                 // The value after a key is data, such as -5 or a PEM block.
-                _ if takes_value && others.len() == 1 => others.push(argument.clone()),
+                _ if takes_value && operands.len() == 1 => operands.push(argument.clone()),
                 _ => return Err(unknown_flag(name, command, flag)),
             }
             continue;
@@ -100,10 +100,10 @@ fn normalise(
         // With `=`, clap cannot mistake a value such as `-1` for a flag.
         normalised.push(format!("--{flag}={value}"));
     }
-    others.extend(rest.cloned());
-    if !others.is_empty() {
+    operands.extend(rest.cloned());
+    if !operands.is_empty() {
         normalised.push("--".to_owned());
-        normalised.append(&mut others);
+        normalised.append(&mut operands);
     }
     Ok(Some(normalised))
 }
@@ -182,15 +182,15 @@ fn go_style_error(error: &clap::Error) -> String {
         }
         ErrorKind::MissingRequiredArgument => "a required argument is missing".to_owned(),
         ErrorKind::ArgumentConflict => {
-            let given = text(ContextKind::InvalidArg);
-            let others = match error.get(ContextKind::PriorArg) {
+            let argument = text(ContextKind::InvalidArg);
+            let operands = match error.get(ContextKind::PriorArg) {
                 Some(ContextValue::String(other)) => display_name(other),
-                Some(ContextValue::Strings(others)) if !others.is_empty() => {
-                    others.iter().map(|it| display_name(it)).join(", ")
+                Some(ContextValue::Strings(operands)) if !operands.is_empty() => {
+                    operands.iter().map(|it| display_name(it)).join(", ")
                 }
                 _ => "other flags".to_owned(),
             };
-            format!("{} cannot be used with {others}", display_name(&given))
+            format!("{} cannot be used with {operands}", display_name(&argument))
         }
         _ => error.kind().to_string(),
     }
@@ -375,8 +375,8 @@ mod tests {
         assert_eq!(sample.dns_port, Some(2));
         assert_eq!(sample.tag, ["x", "y"]);
         // An overridden value must still be valid.
-        let complaint = read("-dns-port=x -dns-port=1").unwrap_err();
-        assert!(complaint.contains("flag -dns-port"), "{complaint}");
+        let error = read("-dns-port=x -dns-port=1").unwrap_err();
+        assert!(error.contains("flag -dns-port"), "{error}");
     }
 
     #[test]
@@ -407,8 +407,8 @@ mod tests {
             ("-bind", "flag needs an argument: -bind"),
             ("-dns-port x", "invalid value \"x\" for flag -dns-port"),
         ] {
-            let complaint = read(line).unwrap_err();
-            assert!(complaint.starts_with(message), "{complaint}");
+            let error = read(line).unwrap_err();
+            assert!(error.starts_with(message), "{error}");
         }
         assert!(read("-h").unwrap_err().starts_with("Help"));
     }

@@ -31,8 +31,8 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     };
     let client = options.connection.client()?;
     let switches = [("prune=1", options.prune), ("wan=1", options.wan)];
-    let given = switches.iter().filter(|(_, is_given)| *is_given);
-    let parameters: Vec<_> = given.map(|(text, _)| (*text).to_owned()).collect();
+    let enabled = switches.iter().filter(|(_, is_set)| *is_set);
+    let parameters: Vec<_> = enabled.map(|(text, _)| (*text).to_owned()).collect();
     let path = with_query(
         &format!("/v1/agent/force-leave/{}", encode(node)),
         &parameters,

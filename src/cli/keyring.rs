@@ -88,7 +88,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         }
         Ok(())
     };
-    let (doing, method, key) = match action {
+    let (verb, method, key) = match action {
         Action::List => return show("installed", |pool| &pool.keys),
         Action::ListPrimary => return show("installed primary", |pool| &pool.primary_keys),
         Action::Install(key) => ("Installing new", Method::POST, key),
@@ -97,7 +97,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     };
     // Resolve `@file` before printing progress, so that an unreadable file is the only output.
     let key = resolve_key_argument(key).map_err(anyhow::Error::msg)?;
-    print(&format!("==> {doing} gossip encryption key...\n"));
+    print(&format!("==> {verb} gossip encryption key...\n"));
     block_on(client.write(method, &path, &json!({"Key": key})))?.context("error")?;
     Ok(())
 }
@@ -114,8 +114,8 @@ impl Options {
             (key(&self.remove), Action::Remove(&self.remove)),
             (key(&self.make_primary), Action::Use(&self.make_primary)),
         ];
-        let mut given = actions.iter().filter(|(given, _)| *given);
-        match (given.next(), given.next()) {
+        let mut selected = actions.iter().filter(|(selected, _)| *selected);
+        match (selected.next(), selected.next()) {
             (Some((_, action)), None) => Ok(*action),
             (None, _) => {
                 bail!("keyring needs one of -install, -list, -list-primary, -remove and -use")

@@ -22,7 +22,7 @@ struct Leaf {
 }
 
 #[test]
-fn the_command_line_reference_is_current() {
+fn cli_reference_is_current() {
     let leaves = leaves("herald", &COMMANDS);
     let common = [
         common::<ConnectionFlags>("connection"),
@@ -80,17 +80,17 @@ fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
     let about = command.get_long_about().or(command.get_about());
     let about = about.map_or(leaf.about.to_owned(), ToString::to_string);
     let mut paragraphs = vec![format!("### {name}\n"), sentence(&about) + "\n"];
-    let mut own = rows(command);
+    let mut specific = rows(command);
     let mut links = Vec::new();
     for (group, rows) in common {
         // Link to a shared group only if the command has every one of its flags.
-        if rows.iter().all(|row| own.contains(row)) {
-            own.retain(|row| !rows.contains(row));
+        if rows.iter().all(|row| specific.contains(row)) {
+            specific.retain(|row| !rows.contains(row));
             links.push(format!("the [{group} flags](#{group}-flags)"));
         }
     }
-    if !own.is_empty() {
-        paragraphs.push(table(["flag or argument", "meaning"], own));
+    if !specific.is_empty() {
+        paragraphs.push(table(["flag or argument", "meaning"], specific));
     }
     if !links.is_empty() {
         paragraphs.push(format!("It accepts {}.\n", links.join(" and ")));

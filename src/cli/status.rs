@@ -125,7 +125,7 @@ async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value),
 
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
-    let follow = async {
+    let watch_loop = async {
         // The first read is not retried: its failure most likely means the command is wrong.
         let mut response = Ok(fetch_overview(client, 0)
             .await
@@ -152,7 +152,7 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         }
     };
     tokio::select! {
-        failure = follow => failure,
+        failure = watch_loop => failure,
         () = interruption.wait() => Ok(()),
     }
 }

@@ -58,7 +58,7 @@ impl KnownNames {
         let relative = self.strip_domain(name)?;
         match self.correct(relative).map(|it| format!("{it}.{domain}")) {
             // If every label is already right, the name fails for another reason.
-            Some(meant) => (meant != name).then(|| format!("did you mean {meant}?")),
+            Some(corrected) => (corrected != name).then(|| format!("did you mean {corrected}?")),
             // A dotted name without a match gets no hint. A single word gets the general syntax.
             None if name.contains('.') => None,
             None => Some(format!(

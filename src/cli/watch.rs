@@ -112,10 +112,10 @@ async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
         first = view.poll_once() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
     };
-    let failed = |error: &ReadError, pause: Duration| {
+    let report_error = |error: &ReadError, delay: Duration| {
         let error = error.to_string();
         eprintln!(
-            "Error querying agent: {}; retrying in {pause:?}",
+            "Error querying agent: {}; retrying in {delay:?}",
             escape(&error)
         );
     };
@@ -123,7 +123,7 @@ async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
         && program.run(&input, &mut signals).await?
     {
         change = tokio::select! {
-            next = view.next_change(failed) => Some(next),
+            next = view.next_change(report_error) => Some(next),
             () = signals.interrupted() => None,
         };
     }

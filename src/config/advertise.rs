@@ -54,7 +54,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
     private.dedup_by_key(|(address, _)| *address);
     let advice = "Please configure one with 'bind' and/or 'advertise'";
     let reason = match private.as_slice() {
-        [(one, _)] => return Ok(IpAddr::V4(*one)),
+        [(only, _)] => return Ok(IpAddr::V4(*only)),
         [] if candidates.is_empty() => format!("No private IPv4 address found. {advice}."),
         [] => format!(
             "No private IPv4 address found among {}. {advice}.",
@@ -84,8 +84,8 @@ fn is_shared(address: Ipv4Addr) -> bool {
 
 /// Returns this machine's non-loopback IPv4 addresses.
 fn candidates() -> Vec<Candidate> {
-    let found = interfaces::all().into_iter();
-    found
+    let result = interfaces::all().into_iter();
+    result
         .filter_map(|interface| match interface.address {
             IpAddr::V4(address) if !address.is_loopback() => Some((address, interface.name)),
             _ => None,
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn the_only_private_address_is_advertised() {
         let public = candidate([203, 0, 113, 1], "eth0");
-        let found = only_private(&[public, candidate([10, 1, 2, 3], "eth1")]);
-        assert_eq!(found.unwrap(), IpAddr::from([10, 1, 2, 3]));
+        let result = only_private(&[public, candidate([10, 1, 2, 3], "eth1")]);
+        assert_eq!(result.unwrap(), IpAddr::from([10, 1, 2, 3]));
         assert!(only_private(&[candidate([100, 64, 0, 1], "eth0")]).is_ok());
     }
 
@@ -127,9 +127,9 @@ mod tests {
 
     #[test]
     fn advertise_addr_overrides_bind_addr() {
-        let (bind, given) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
+        let (bind, advertised) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
         assert_eq!(choose(None, bind).unwrap(), bind);
-        assert_eq!(choose(Some(given), bind).unwrap(), given);
+        assert_eq!(choose(Some(advertised), bind).unwrap(), advertised);
         assert!(choose(Some(IpAddr::from([0, 0, 0, 0])), bind).is_err());
     }
 }

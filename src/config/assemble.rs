@@ -113,17 +113,18 @@ fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
 fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     let listeners = config.dns_addresses();
     let is_self = |recursor: &&SocketAddr| {
-        listeners.iter().any(|own| {
+        listeners.iter().any(|address| {
             // A wildcard listener also receives queries sent to any local address of its family.
-            let is_wildcard = own.ip().is_unspecified() && own.is_ipv4() == recursor.is_ipv4();
+            let is_wildcard =
+                address.ip().is_unspecified() && address.is_ipv4() == recursor.is_ipv4();
             let is_local =
                 recursor.ip().is_loopback() || recursor.ip() == config.identity.server_address.ip();
-            own == *recursor || (is_wildcard && is_local && own.port() == recursor.port())
+            address == *recursor || (is_wildcard && is_local && address.port() == recursor.port())
         })
     };
     match config.dns_options.recursors.addresses.iter().find(is_self) {
-        Some(own) => Err(tree
-            .problem("recursors", &format!("{own} is this agent itself"))
+        Some(address) => Err(tree
+            .problem("recursors", &format!("{address} is this agent itself"))
             .into()),
         None => Ok(()),
     }
@@ -134,8 +135,8 @@ fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
     // Only the default has a trailing dot.
     let domain = options.domain.trim_end_matches('.');
     let alternative = options.alt_domain.as_deref();
-    let given = [("domain", Some(domain)), ("alt_domain", alternative)];
-    let mut problems: Vec<Problem> = given
+    let domains = [("domain", Some(domain)), ("alt_domain", alternative)];
+    let mut problems: Vec<Problem> = domains
         .into_iter()
         .filter_map(|(key, domain)| Some((key, domain?)))
         .filter(|(_, domain)| domain.rsplit('.').next() == Some("arpa"))

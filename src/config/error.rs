@@ -40,7 +40,7 @@ pub enum ConfigError {
     Values(Vec<Problem>),
     /// The DNS settings conflict.
     #[error("config: {0}")]
-    Answers(#[from] herald_dns::SettingsError),
+    Dns(#[from] herald_dns::SettingsError),
     /// Services or checks defined in files cannot be registered.
     #[error(transparent)]
     Definitions(#[from] herald_local::FilesError),

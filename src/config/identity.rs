@@ -146,9 +146,9 @@ impl HostSettings {
             .http_addresses
             .as_ref()
             .unwrap_or(&identity.client_addresses);
-        let at = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
+        let with_port = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
         http::Config {
-            listen: addresses.iter().filter_map(at).collect(),
+            listen: addresses.iter().filter_map(with_port).collect(),
             ..http::Config::default()
         }
     }

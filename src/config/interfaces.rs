@@ -127,8 +127,8 @@ impl Interface {
 
 /// Parses a network. A bare address is a single-host network.
 pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
-    let alone = text.parse::<IpAddr>().map(IpNet::from);
-    let network = alone.or_else(|_| text.parse());
+    let single_host = text.parse::<IpAddr>().map(IpNet::from);
+    let network = single_host.or_else(|_| text.parse());
     network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
 }
 
@@ -239,14 +239,14 @@ mod tests {
     fn this_machine_has_a_loopback_address() {
         let loopback = IpAddr::from([127, 0, 0, 1]);
         let found = all();
-        let own = found
+        let interface = found
             .iter()
             .find(|found| found.address == loopback)
             .unwrap();
-        assert!(own.has_flag(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
-        assert!(!own.is_forwardable());
+        assert!(interface.has_flag(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
+        assert!(!interface.is_forwardable());
         assert_eq!(
-            (own.prefix, own.network().to_string()),
+            (interface.prefix, interface.network().to_string()),
             (8, "127.0.0.0/8".to_owned())
         );
     }

@@ -190,9 +190,9 @@ fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
 impl Setting {
     /// Builds the tree of an equivalent configuration file.
     fn to_node(&self) -> Node {
-        let place = SourceLocation::new(format!("flag -{}", self.flag), None);
+        let location = SourceLocation::new(format!("flag -{}", self.flag), None);
         let node = |value| Node {
-            location: place.clone(),
+            location: location.clone(),
             value,
         };
         let leaf = match self.value.clone() {
@@ -320,9 +320,9 @@ impl ServiceFile {
                 _ => vec![node],
             }
         });
-        let given = nodes.filter(|node| !matches!(node.value, Value::Null));
+        let present = nodes.filter(|node| !matches!(node.value, Value::Null));
         Self {
-            services: given.map(|node| node.to_json()).collect(),
+            services: present.map(|node| node.to_json()).collect(),
             warnings,
         }
     }

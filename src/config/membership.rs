@@ -115,9 +115,9 @@ fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
         T::read(source)
     });
     key.show = Box::new(move |pool, shown| {
-        let mut own = serde_json::Value::Null;
-        pool.show(&mut own);
-        for (key, value) in own.as_object().into_iter().flatten() {
+        let mut fields = serde_json::Value::Null;
+        pool.show(&mut fields);
+        for (key, value) in fields.as_object().into_iter().flatten() {
             shown[key.replace('*', name)] = value.clone();
         }
     });

@@ -323,9 +323,9 @@ impl Config {
             return Ok(());
         };
         // The DNS settings validate the zones' origins against the agent's own domains.
-        let mut answers = self.dns_options.clone();
-        answers.static_zones = dns::StaticZones::load(directory)?.origins().to_vec();
-        dns::Settings::new(answers)?;
+        let mut options = self.dns_options.clone();
+        options.static_zones = dns::StaticZones::load(directory)?.origins().to_vec();
+        dns::Settings::new(options)?;
         Ok(())
     }
 }

@@ -33,12 +33,12 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
 /// Warns about HTTP checks with an unusable URL.
 fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
     let services = definitions.services.iter();
-    let service_checks = services.flat_map(|placed| {
-        let checks = placed.definition.checks.iter();
-        checks.map(|check| (&placed.location, check))
+    let service_checks = services.flat_map(|entry| {
+        let checks = entry.definition.checks.iter();
+        checks.map(|check| (&entry.location, check))
     });
     let checks = definitions.checks.iter();
-    let standalone = checks.map(|placed| (&placed.location, &placed.definition));
+    let standalone = checks.map(|entry| (&entry.location, &entry.definition));
     let errors = service_checks
         .chain(standalone)
         .filter_map(|(place, check)| {
@@ -51,7 +51,7 @@ fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
 /// Warns about an even server count, which tolerates no more failures than one server fewer.
 fn even_server_count(expect: u32) -> Option<String> {
     // 0 means that `bootstrap_expect` is not set.
-    let less = expect.checked_sub(1)?;
+    let fewer = expect.checked_sub(1)?;
     let more = expect.saturating_add(1);
     match expect {
         2 => Some(
@@ -60,7 +60,7 @@ fn even_server_count(expect: u32) -> Option<String> {
         ),
         _ if expect.is_multiple_of(2) => Some(format!(
             "bootstrap_expect is {expect}: an even number of servers tolerates no more failures \
-             than {less} do. Use {more}."
+             than {fewer} do. Use {more}."
         )),
         _ => None,
     }
@@ -69,8 +69,8 @@ fn even_server_count(expect: u32) -> Option<String> {
 /// Warns about a server whose node name is not a valid DNS label, which `dns` omits from NS
 /// answers. Client agents are never name servers.
 fn invalid_server_name(identity: &Identity) -> Option<String> {
-    let named = !identity.server || is_dns_label(identity.node.as_str());
-    (!named).then(|| {
+    let is_valid = !identity.server || is_dns_label(identity.node.as_str());
+    (!is_valid).then(|| {
         format!(
             "The node name {:?} is not a valid DNS label (letters, digits and '-'): NS answers omit \
              this server. Without another server, the domain has no name server and cannot be \

@@ -50,9 +50,10 @@ impl WatchDefinition {
     }
 
     fn read(field: &mut Field<'_>) -> Option<Self> {
-        let (selection, handler) = field.object(|it| (read_selection(it), RawHandler::read(it)))?;
+        let (options, handler) =
+            field.object(|it| (read_watch_options(it), RawHandler::read(it)))?;
         // Validate both before returning, so that both errors are reported.
-        let subject = field.ok_or_reject(selection.validate(""));
+        let subject = field.ok_or_reject(options.validate(""));
         let handler = field.ok_or_reject(handler.validate());
         Some(Self {
             subject: subject?,
@@ -61,7 +62,7 @@ impl WatchDefinition {
     }
 }
 
-fn read_selection(fields: &mut Fields<'_>) -> WatchOptions {
+fn read_watch_options(fields: &mut Fields<'_>) -> WatchOptions {
     // The token is accepted, but not used.
     fields.get::<String>("token");
     WatchOptions {
@@ -128,7 +129,10 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
     }
     let header = &mut settings.header;
     for (name, value) in DEFAULT_HEADERS {
-        if !header.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)) {
+        if !header
+            .iter()
+            .any(|(existing, _)| existing.eq_ignore_ascii_case(name))
+        {
             header.push((name.to_owned(), vec![value.to_owned()]));
         }
     }
@@ -142,6 +146,10 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
 }
 
 /// Returns `default` if `configured` is zero, which means unset.
-fn or_default(given: Duration, default: Duration) -> Duration {
-    if given.is_zero() { default } else { given }
+fn or_default(configured: Duration, default: Duration) -> Duration {
+    if configured.is_zero() {
+        default
+    } else {
+        configured
+    }
 }

@@ -30,10 +30,10 @@ impl Handler {
         match self {
             Self::Script(args, limit) => {
                 let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, &index)])?;
-                let end = program.wait_with_output(change.content.as_bytes(), MAX_OUTPUT_BYTES);
+                let exit = program.wait_with_output(change.content.as_bytes(), MAX_OUTPUT_BYTES);
                 // On timeout the future is dropped, which kills the process group.
-                let end = tokio::time::timeout(*limit, end).await;
-                match end.map_err(|_| format!("killed after {limit:?}"))?? {
+                let exit = tokio::time::timeout(*limit, exit).await;
+                match exit.map_err(|_| format!("killed after {limit:?}"))?? {
                     (status, output) if status.success() => Ok(output),
                     (status, output) => Err(format!("{status}; output: {output}")),
                 }

@@ -122,8 +122,11 @@ async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: Can
         watch_metrics.read_failures.inc();
         tracing::warn!(%watch, "watch read failed, retrying in {delay:?}: {error}");
     };
-    let mut view = Watcher::new(shared.client.clone(), subject);
-    while let Some(change) = cancel.run_until_cancelled(view.next_change(on_error)).await {
+    let mut watcher = Watcher::new(shared.client.clone(), subject);
+    while let Some(change) = cancel
+        .run_until_cancelled(watcher.next_change(on_error))
+        .await
+    {
         let outcome = match handler.run(&change, &shared.runner).await {
             Ok(output) => {
                 tracing::debug!(%watch, output, "watch handler succeeded");

@@ -62,25 +62,25 @@ impl WatchOptions {
     pub(crate) fn validate(&self, dash: &str) -> Result<Subject, String> {
         let kind = self.kind.as_deref();
         let kind = kind.ok_or_else(|| format!("{dash}type is missing: {TYPES}"))?;
-        let needed = |name: &str, value: &Option<String>| {
+        let required = |name: &str, value: &Option<String>| {
             let value = value.clone().filter(|value| !value.is_empty());
             value.ok_or_else(|| format!("{dash}type={kind} needs {dash}{name}"))
         };
         let catalog = |path: &str, last: &str| Resource::Catalog(format!("{path}{}", encode(last)));
         let resource = match (kind, &self.service, self.state.as_deref()) {
-            ("key", ..) => Resource::Key(strip_leading_slash(&needed("key", &self.key)?)),
+            ("key", ..) => Resource::Key(strip_leading_slash(&required("key", &self.key)?)),
             ("keyprefix", ..) => {
-                Resource::Prefix(strip_leading_slash(&needed("prefix", &self.prefix)?))
+                Resource::Prefix(strip_leading_slash(&required("prefix", &self.prefix)?))
             }
             ("services" | "nodes", ..) => catalog("/v1/catalog/", kind),
-            ("service", name, _) => catalog("/v1/health/service/", &needed("service", name)?),
+            ("service", name, _) => catalog("/v1/health/service/", &required("service", name)?),
             ("checks", Some(_), Some(_)) => {
                 return Err(format!(
                     "{dash}type=checks takes {dash}service or {dash}state, not both"
                 ));
             }
             ("checks", name @ Some(_), _) => {
-                catalog("/v1/health/checks/", &needed("service", name)?)
+                catalog("/v1/health/checks/", &required("service", name)?)
             }
             ("checks", _, state) => match state.unwrap_or("any") {
                 state @ ("any" | "passing" | "warning" | "critical") => {
@@ -112,8 +112,8 @@ impl WatchOptions {
             ("state", self.state.is_some(), &["checks"]),
             ("tag", !self.tags.is_empty(), &["service"]),
         ];
-        for (name, is_given, kinds) in conditions {
-            if is_given && !kinds.contains(&kind) {
+        for (name, is_set, kinds) in conditions {
+            if is_set && !kinds.contains(&kind) {
                 let kinds = kinds.join(" and ");
                 return Err(format!(
                     "{dash}{name} is not for {dash}type={kind}, only for {kinds}"
@@ -151,18 +151,18 @@ impl Subject {
         client: &HttpClient,
         index: u64,
     ) -> Result<Indexed<String>, ReadError> {
-        let poll = (index > 0).then_some(BlockingQuery {
+        let blocking = (index > 0).then_some(BlockingQuery {
             index,
             wait: BLOCKING_WAIT,
         });
         let keys = || KvClient::new(client.clone(), self.parameters.clone());
         let (index, content) = match &self.resource {
             Resource::Key(key) => {
-                let Indexed { index, content } = keys().get(key, poll).await?;
+                let Indexed { index, content } = keys().get(key, blocking).await?;
                 (index, to_pretty_json(&content.map(HandlerKvEntry::from))?)
             }
             Resource::Prefix(prefix) => {
-                let Indexed { index, content } = keys().list(prefix, poll).await?;
+                let Indexed { index, content } = keys().list(prefix, blocking).await?;
                 let entries: Vec<_> = content.into_iter().map(HandlerKvEntry::from).collect();
                 // Handlers know `null` from Consul for a prefix without keys.
                 (

@@ -54,10 +54,10 @@ impl Watcher {
                     // A server without a leader rejects immediately and cheaply, and a stopping
                     // agent was healthy until then. Backing off would delay changes by up to a
                     // minute.
-                    let text = error.to_string();
+                    let message = error.to_string();
                     let is_transient = ["No cluster leader", "agent is stopping"]
                         .iter()
-                        .any(|it| text.contains(it));
+                        .any(|it| message.contains(it));
                     failures = if is_transient {
                         1
                     } else {

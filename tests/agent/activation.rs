@@ -48,14 +48,14 @@ impl Parent {
             .unwrap()
             .expect("the parent prints its ports");
         let (dns, http) = ports.split_once(' ').unwrap();
-        let at = |port: &str| SocketAddr::from((HOST, port.parse().unwrap()));
+        let address = |port: &str| SocketAddr::from((HOST, port.parse().unwrap()));
         Self {
             _child: child,
             input,
             output,
             directory,
-            dns: at(dns),
-            http: at(http),
+            dns: address(dns),
+            http: address(http),
         }
     }
 

@@ -128,8 +128,8 @@ mod http {
         let expected = json!({"acl": "disabled", "known_servers": "0", "server": "false"});
         assert_eq!(stats["consul"], expected);
         assert_eq!(stats["raft"], Value::Null);
-        let gone = put(address, "/v1/agent/service/deregister/web", "").await;
-        assert_eq!(gone.status, 200);
+        let deregistered = put(address, "/v1/agent/service/deregister/web", "").await;
+        assert_eq!(deregistered.status, 200);
         assert_eq!(get(address, "/v1/agent/services").await.json(), json!({}));
         agent.stop().await;
     }
@@ -139,8 +139,8 @@ mod http {
         let agent = start().await;
         let metrics = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await;
         let metrics = metrics.text();
-        for part in ["herald_raft_", "herald_catalog_", "herald_directory_"] {
-            assert!(!metrics.contains(part), "{part}");
+        for prefix in ["herald_raft_", "herald_catalog_", "herald_directory_"] {
+            assert!(!metrics.contains(prefix), "{prefix}");
         }
         assert!(metrics.contains("herald_local_sync_failures"));
         agent.stop().await;

@@ -192,15 +192,15 @@ async fn client_returns_the_same_response_as_the_server_for_every_read() {
         let mut last = None;
         for _ in 0..50 {
             let expected = comparable(&pair.get_from_server(path).await);
-            let found = comparable(&pair.get_from_client(path).await);
-            let equal = expected == found;
-            last = Some((expected, found));
+            let actual = comparable(&pair.get_from_client(path).await);
+            let equal = expected == actual;
+            last = Some((expected, actual));
             if equal {
                 break;
             }
         }
-        let (expected, found) = last.unwrap();
-        assert_eq!(found, expected, "{path}");
+        let (expected, actual) = last.unwrap();
+        assert_eq!(actual, expected, "{path}");
     }
     pair.stop().await;
 }
@@ -236,7 +236,7 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
     let checks = row["Checks"].as_array().unwrap();
     let checks: Vec<_> = checks
         .iter()
-        .map(|it| (it["Name"].as_str(), it["Status"].as_str()))
+        .map(|check| (check["Name"].as_str(), check["Status"].as_str()))
         .collect();
     let expected = [("one", "passing"), ("two", "warning")];
     assert_eq!(
@@ -257,14 +257,17 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
     let text = "No path to datacenter";
     assert_eq!((rejected.status, rejected.text().as_str()), (400, text));
 
-    for (body, left) in [
+    for (body, remaining) in [
         (json!({"Node": "x", "CheckID": "one"}), 1),
         (json!({"Node": "x", "ServiceID": "db"}), 0),
     ] {
-        let gone = pair.put_to_client("catalog/deregister", &body).await;
-        assert_eq!((gone.status, gone.text().trim()), (200, "true"));
+        let deregistered = pair.put_to_client("catalog/deregister", &body).await;
+        assert_eq!(
+            (deregistered.status, deregistered.text().trim()),
+            (200, "true")
+        );
         let checks = pair.get_from_server("health/node/x").await.json();
-        assert_eq!(checks.as_array().unwrap().len(), left, "{body}");
+        assert_eq!(checks.as_array().unwrap().len(), remaining, "{body}");
     }
     let body = json!({"Node": "x", "Coord": {"Vec": [1, 0, 0, 0, 0, 0, 0, 0]}});
     let updated = pair.put_to_client("coordinate/update", &body).await;
@@ -308,8 +311,8 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
     let pair = Pair::start().await;
     for path in ["health/service/new", "catalog/services?node-meta=rack:7"] {
         let index = pair.get_from_client(path).await.index();
-        let mark = if path.contains('?') { '&' } else { '?' };
-        let blocking = format!("{path}{mark}index={index}&wait=60s");
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let blocking = format!("{path}{separator}index={index}&wait=60s");
         let name = path.replace(['/', '?', '=', ':'], "-");
         let mut waiting = std::pin::pin!(pair.get_from_client(&blocking));
         let early = tokio::time::timeout(Duration::from_millis(300), waiting.as_mut()).await;
@@ -341,17 +344,17 @@ async fn client_resolves_hyphens_to_underscores_even_without_a_server() {
         });
         pair.server.register_in_catalog(body).await;
     }
-    let ask = async |service: &str| {
+    let resolve = async |service: &str| {
         let question = format!("{service}.service.consul A");
         pair.client.query(&question).await.data()
     };
     // Not cached yet under either spelling.
-    assert_eq!(ask("first-app").await, ["10.0.0.1"]);
-    assert_eq!(ask("no-app").await, [""; 0]);
+    assert_eq!(resolve("first-app").await, ["10.0.0.1"]);
+    assert_eq!(resolve("no-app").await, [""; 0]);
     // Cache it under its real name only; the hyphenated query comes after the server has stopped.
-    assert_eq!(ask("other_app").await, ["10.0.0.1"]);
+    assert_eq!(resolve("other_app").await, ["10.0.0.1"]);
     pair.server.stop().await;
-    assert_eq!(ask("other-app").await, ["10.0.0.1"]);
+    assert_eq!(resolve("other-app").await, ["10.0.0.1"]);
     pair.client.stop().await;
 }
 

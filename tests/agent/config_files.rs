@@ -63,10 +63,10 @@ async fn check(agent: &TestAgent, id: &str) -> (String, String) {
     (text("Status"), text("Output"))
 }
 
-/// Waits until the response to `question` contains `part`. On a busy machine, a change may be
+/// Waits until the response to `question` contains `fragment`. On a busy machine, a change may be
 /// acknowledged before it reaches the catalog.
-async fn wait_for_answer(agent: &TestAgent, question: &str, part: &str) {
-    eventually(async || agent.query(question).await.to_string().contains(part)).await;
+async fn wait_for_answer(agent: &TestAgent, question: &str, fragment: &str) {
+    eventually(async || agent.query(question).await.to_string().contains(fragment)).await;
 }
 
 async fn reload(agent: &TestAgent) {
@@ -95,8 +95,8 @@ async fn tutorial_service_file_resolves_over_dns() {
     wait_for_answer(&agent, "primary.hello.service.consul A", "127.0.0.1").await;
     let rows = get_json(&agent, "/v1/health/service/hello").await;
     let checks = rows[0]["Checks"].as_array().unwrap();
-    let own = |check: &&Value| check["ServiceID"] == "hello1";
-    let check = checks.iter().find(own).unwrap();
+    let is_service_check = |check: &&Value| check["ServiceID"] == "hello1";
+    let check = checks.iter().find(is_service_check).unwrap();
     assert_eq!(check["CheckID"], "service:hello1");
     assert_eq!(check["Name"], "Service 'hello' check");
     assert_eq!(check["Type"], "http");
@@ -304,12 +304,12 @@ async fn checks_reach_link_local_addresses_once_a_reload_allows_it() {
 async fn reload_changes_the_http_connection_limit_per_client() {
     let directory = Directory::new();
     let agent = TestAgent::with_config_dir(&directory).await;
-    let limit = async |count: u32| {
+    let set_limit = async |count: u32| {
         let text = json!({"limits": {"http_max_conns_per_client": count}}).to_string();
         directory.write("limits.json", &text);
         reload(&agent).await;
     };
-    limit(2).await;
+    set_limit(2).await;
     let (first, second) = (
         Connection::open(agent.http_address()).await,
         Connection::open(agent.http_address()).await,
@@ -319,7 +319,7 @@ async fn reload_changes_the_http_connection_limit_per_client() {
     drop((first, second));
     eventually(async || get(agent.http_address(), path).await.status == 200).await;
     // 0 disables the per-client limit.
-    limit(0).await;
+    set_limit(0).await;
     assert_eq!(get(agent.http_address(), path).await.status, 200);
     agent.stop().await;
 }
@@ -339,9 +339,9 @@ async fn reload_changes_the_catalog_memory_limit() {
         let body = json!({"Node": "other", "Address": address}).to_string();
         put(agent.http_address(), "/v1/catalog/register", &body).await
     };
-    let refused = register("10.0.0.1").await;
-    assert_eq!(refused.status, 429);
-    let text = refused.text();
+    let rejected = register("10.0.0.1").await;
+    assert_eq!(rejected.status, 429);
+    let text = rejected.text();
     assert!(text.contains("limits.catalog_max_bytes"), "{text}");
     set_limit(0);
     reload(&agent).await;
@@ -357,7 +357,7 @@ async fn reload_changes_the_catalog_memory_limit() {
 async fn reload_changes_the_rpc_connection_limit_per_client() {
     let directory = Directory::new();
     let agent = TestAgent::with_config_dir(&directory).await;
-    let limit = async |count: u32| {
+    let set_limit = async |count: u32| {
         let text = json!({"limits": {"rpc_max_conns_per_client": count}}).to_string();
         directory.write("limits.json", &text);
         reload(&agent).await;
@@ -369,11 +369,11 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_u8());
         read.await.is_ok()
     };
-    let _kept = TcpStream::connect(agent.rpc()).await.unwrap();
-    limit(1).await;
+    let _open_connection = TcpStream::connect(agent.rpc()).await.unwrap();
+    set_limit(1).await;
     assert!(is_closed().await);
     // 0 disables the per-client limit.
-    limit(0).await;
+    set_limit(0).await;
     assert!(!is_closed().await);
     let agent_self = get_json(&agent, "/v1/agent/self").await;
     assert_eq!(agent_self["DebugConfig"]["RPCMaxConnsPerClient"], 16_384);
@@ -384,8 +384,8 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
 async fn low_file_limit_caps_connections_per_client() {
     let limits = "-hcl=limits { http_max_conns_per_client = 0 rpc_max_conns_per_client = 0 }";
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limits]);
-    let words = ["sh", "-c", "ulimit -n 1024 && exec \"$0\" \"$@\""];
-    server.wrapper = words.map(str::to_owned).to_vec();
+    let argv = ["sh", "-c", "ulimit -n 1024 && exec \"$0\" \"$@\""];
+    server.wrapper = argv.map(str::to_owned).to_vec();
     server.start();
     let effective_limits = async || {
         let agent_self = server.get("/v1/agent/self").await.ok()?;
@@ -434,11 +434,11 @@ async fn concurrent_reloads_are_serialised() {
 #[tokio::test]
 async fn local_script_checks_run_while_remote_ones_are_rejected() {
     let directory = Directory::new();
-    let defined =
+    let definition =
         r#"{"id": "c", "name": "c", "args": ["/bin/sh", "-c", "echo alive"], "interval": "1s"}"#;
     directory.write(
         "c.json",
-        &format!(r#"{{"enable_local_script_checks": true, "check": {defined}}}"#),
+        &format!(r#"{{"enable_local_script_checks": true, "check": {definition}}}"#),
     );
     let agent = TestAgent::with_config_dir(&directory).await;
     eventually(async || check(&agent, "c").await == ("passing".into(), "alive\n".into())).await;

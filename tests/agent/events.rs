@@ -74,8 +74,11 @@ async fn events_are_listed_with_the_index_of_the_newest() {
              "ServiceFilter": "", "TagFilter": "", "Version": 1, "LTime": 6},
         ])
     );
-    let one = node.get("/v1/event/list?name=deploy").await;
-    assert_eq!((one.json()[0]["LTime"].clone(), one.index()), (json!(5), 5));
+    let filtered = node.get("/v1/event/list?name=deploy").await;
+    assert_eq!(
+        (filtered.json()[0]["LTime"].clone(), filtered.index()),
+        (json!(5), 5)
+    );
     let other = node.get("/v1/event/list?name=Deploy").await;
     assert_eq!((other.text().as_str(), other.index()), ("[]", 1));
 }
@@ -87,8 +90,8 @@ async fn only_events_matching_this_agent_are_retained() {
         .await;
     let mut broken = user_event(20, "broken", &[]);
     broken.payload.truncate(9);
-    let mut foreign = user_event(21, "foreign", &[]);
-    foreign.name = "foreign".to_owned();
+    let mut unprefixed = user_event(21, "foreign", &[]);
+    unprefixed.name = "foreign".to_owned();
     let mut nameless = user_event(22, "nameless", &[]);
     nameless.payload = vec![0x80];
     for event in [
@@ -101,7 +104,7 @@ async fn only_events_matching_this_agent_are_retained() {
         user_event(7, "unclear", &[("nf", "[")]),
         user_event(8, "_rexec", &[]),
         broken,
-        foreign,
+        unprefixed,
         nameless,
         user_event(9, "last", &[]),
     ] {
@@ -170,13 +173,13 @@ async fn invalid_events_are_rejected_with_400() {
         let reply = node.put(&format!("/v1/event/fire/{path}"), body).await;
         assert_eq!((reply.status, reply.text().as_str()), (400, text), "{path}");
     }
-    for (query, which) in [
+    for (query, filter_kind) in [
         ("node=[", "node"),
         ("service=(", "service"),
         ("service=a&tag=[", "tag"),
     ] {
         let reply = node.put(&format!("/v1/event/fire/dep?{query}"), "").await;
-        let expected = format!("Invalid {which} filter: error parsing regexp: ");
+        let expected = format!("Invalid {filter_kind} filter: error parsing regexp: ");
         let text = reply.text();
         // Consul's server rejects these with 500, but they are client errors all the same.
         assert!(reply.status == 400 && text.starts_with(&expected), "{text}");

@@ -283,10 +283,10 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
     // If the agent started gossip first, it would fail on this port instead of on the directory.
     let accepted = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = format!("-serf-lan-port={}", accepted.local_addr().unwrap().port());
-    for kind in [&[][..], &["-server", "-bootstrap"]] {
+    for role_flags in [&[][..], &["-server", "-bootstrap"]] {
         let directory = Directory::new();
         let data_dir = format!("-data-dir={}", directory.0.join("data").display());
-        let arguments = [&["-bind=127.0.0.1", &data_dir][..], kind].concat();
+        let arguments = [&["-bind=127.0.0.1", &data_dir][..], role_flags].concat();
         let rejected = async || {
             let ports = [
                 "-dns-port=0",
@@ -303,7 +303,7 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
         let output = rejected().await;
         assert!(output.contains("is in use by another"), "{output}");
         kill(agent).await;
-        if !kind.is_empty() {
+        if !role_flags.is_empty() {
             let log = directory.0.join("data/raft/log.redb");
             std::fs::write(&log, "nothing of the kind").unwrap();
             let output = rejected().await;

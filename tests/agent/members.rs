@@ -19,8 +19,8 @@ const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="]
 
 /// Returns the name and status of each member, sorted by name.
 async fn members(agent: &TestAgent, path: &str) -> Vec<String> {
-    let listed = get(agent.http_address(), path).await.json();
-    let members = listed.as_array().unwrap().iter();
+    let body = get(agent.http_address(), path).await.json();
+    let members = body.as_array().unwrap().iter();
     let mut members: Vec<String> = members
         .map(|member| format!("{} {}", member["Name"].as_str().unwrap(), member["Status"]))
         .collect();
@@ -113,24 +113,24 @@ async fn agent_exits_after_retry_max_failed_joins() {
     let (code, _, lines) = agent.wait_for_exit().await;
     assert_eq!(code, 1);
     let reason = "cannot join the LAN pool: no agent joined in 2 attempts, the last one: ";
-    let named = |line: &String| line.contains("[ERROR] agent: ") && line.contains(reason);
-    assert!(lines.iter().any(named), "{lines:?}");
+    let is_join_error = |line: &String| line.contains("[ERROR] agent: ") && line.contains(reason);
+    assert!(lines.iter().any(is_join_error), "{lines:?}");
 }
 
 #[tokio::test]
 async fn client_rejoins_after_all_known_servers_are_replaced() {
     let (first, directory) = (TestAgent::start().await, Directory::new());
-    let later = std::net::TcpListener::bind("127.0.0.1:0");
-    let later = later.unwrap().local_addr().unwrap();
+    let replacement_address = std::net::TcpListener::bind("127.0.0.1:0");
+    let replacement_address = replacement_address.unwrap().local_addr().unwrap();
     // Short probe timers, so that the client quickly notices that the first server is gone.
     let timing = r#"{"gossip_lan": {"probe_interval": "100ms", "probe_timeout": "100ms"}}"#;
     let timing = directory.write("timing.json", timing);
-    let join = format!("-retry-join={later}");
+    let join = format!("-retry-join={replacement_address}");
     let extra = ["-config-file", timing.to_str().unwrap(), &join];
-    let mut running = client(&first, &directory.0, &extra).await;
+    let mut process = client(&first, &directory.0, &extra).await;
     eventually(async || lan(&first).await == ["c1 1", "n1 1"]).await;
     first.stop().await;
-    let port = format!("-serf-lan-port={}", later.port());
+    let port = format!("-serf-lan-port={}", replacement_address.port());
     let mut second = AgentProcess::start(program(), &["-dev", "-node=n2", &port]).await;
     let address = ([127, 0, 0, 1], second.ports().0).into();
     eventually(async || {
@@ -138,17 +138,17 @@ async fn client_rejoins_after_all_known_servers_are_replaced() {
         members[0]["Name"] == "c1" && members[0]["Status"] == 1
     })
     .await;
-    running.child.kill().await.unwrap();
+    process.child.kill().await.unwrap();
     second.child.kill().await.unwrap();
 }
 
 #[tokio::test]
 async fn healthy_client_agent_logs_no_warnings() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
-    let running = client(&agent, &directory.0, &[]).await;
+    let process = client(&agent, &directory.0, &[]).await;
     eventually(async || agent.query("c1.node.consul A").await.data() == ["127.0.0.1"]).await;
-    let before = running.banner.clone();
-    let (_, _, after) = running.stop_with("TERM").await;
+    let before = process.banner.clone();
+    let (_, _, after) = process.stop_with("TERM").await;
     let warnings = before.iter().chain(&after);
     let warnings: Vec<_> = warnings.filter(|line| line.contains("[WARN]")).collect();
     assert!(warnings.is_empty(), "{warnings:?}");
@@ -158,13 +158,13 @@ async fn healthy_client_agent_logs_no_warnings() {
 #[tokio::test]
 async fn client_leaves_on_sigterm_and_serves_until_it_exits() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
-    let running = client(&agent, &directory.0, &[]).await;
+    let process = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
-    signal(running.child.id().unwrap(), "TERM");
+    signal(process.child.id().unwrap(), "TERM");
     // The other members see the leave while the client is still waiting for it to propagate.
     eventually(async || lan(&agent).await == ["c1 3", "n1 1"]).await;
-    assert_eq!(running.query("consul SOA").await.len(), 1);
-    let (code, _, lines) = running.wait_for_exit().await;
+    assert_eq!(process.query("consul SOA").await.len(), 1);
+    let (code, _, lines) = process.wait_for_exit().await;
     assert_eq!(code, 0, "{lines:?}");
     assert!(lines.contains(&"==> Gracefully shutting down agent...".to_owned()));
     assert!(lines.last().unwrap().ends_with("agent: Exit code: code=0"));
@@ -174,17 +174,17 @@ async fn client_leaves_on_sigterm_and_serves_until_it_exits() {
 #[tokio::test]
 async fn second_signal_aborts_a_graceful_leave() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
-    let mut running = client(&agent, &directory.0, &[]).await;
+    let mut process = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
-    let id = running.child.id().unwrap();
+    let id = process.child.id().unwrap();
     // Signals right after the first count as the same one, so keep sending until one counts as a
     // second.
     eventually(async || {
         signal(id, "INT");
-        running.child.try_wait().unwrap().is_some()
+        process.child.try_wait().unwrap().is_some()
     })
     .await;
-    let (code, _, lines) = running.wait_for_exit().await;
+    let (code, _, lines) = process.wait_for_exit().await;
     assert_eq!(code, 1, "{lines:?}");
     let second = |line: &String| line.contains("Caught second signal");
     assert!(lines.iter().any(second), "{lines:?}");
@@ -195,15 +195,15 @@ async fn second_signal_aborts_a_graceful_leave() {
 async fn leave_request_leaves_both_pools_and_exits_with_0() {
     let agent = TestAgent::start().await;
     let join = format!("-join={}", agent.lan());
-    let running = AgentProcess::start(program(), &["-dev", "-node=n2", &join]).await;
+    let process = AgentProcess::start(program(), &["-dev", "-node=n2", &join]).await;
     let wan = async || members(&agent, "/v1/agent/members?wan=1").await;
     eventually(async || wan().await == ["n1.dc1 1", "n2.dc1 1"]).await;
-    let address = ([127, 0, 0, 1], running.ports().0).into();
+    let address = ([127, 0, 0, 1], process.ports().0).into();
     let reply = put(address, "/v1/agent/leave", "").await;
     assert_eq!((reply.status, &*reply.text()), (200, ""));
     eventually(async || wan().await == ["n1.dc1 1", "n2.dc1 3"]).await;
     eventually(async || lan(&agent).await == ["n1 1", "n2 3"]).await;
-    let (code, _, lines) = running.wait_for_exit().await;
+    let (code, _, lines) = process.wait_for_exit().await;
     assert_eq!(code, 0, "{lines:?}");
     agent.stop().await;
 }
@@ -214,31 +214,35 @@ async fn a_restart_keeps_id_keys_and_members() {
         TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await,
         Directory::new(),
     );
-    let id = |running: &AgentProcess| {
-        let mut lines = running.banner.iter();
+    let id = |process: &AgentProcess| {
+        let mut lines = process.banner.iter();
         let line = lines.find(|line| line.contains("Node ID: ")).unwrap();
         line.trim().to_owned()
     };
     let encrypt = format!("-encrypt={}", KEYS[0]);
     let no_leave = "-hcl=leave_on_terminate = false";
-    let running = client(&agent, &directory.0, &[&encrypt, no_leave]).await;
+    let process = client(&agent, &directory.0, &[&encrypt, no_leave]).await;
     let encrypted = |line: &String| line.contains("Encrypt: Gossip: true, ");
-    assert!(running.banner.iter().any(encrypted), "{:?}", running.banner);
+    assert!(process.banner.iter().any(encrypted), "{:?}", process.banner);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
-    let first = id(&running);
-    assert_eq!(running.stop_with("TERM").await.0, 0);
+    let first = id(&process);
+    assert_eq!(process.stop_with("TERM").await.0, 0);
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
     // Restart without a join address, and with a key that differs from the one in its keyring.
     let other = format!("-encrypt={}", KEYS[1]);
     let data = directory.0.to_str().unwrap();
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];
     let extra = [&other, no_leave];
-    let again = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
-    assert_eq!(id(&again), first);
+    let restarted = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
+    assert_eq!(id(&restarted), first);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let warned = |line: &String| line.contains("the LAN keyring does not contain the key");
-    assert!(again.banner.iter().any(warned), "{:?}", again.banner);
-    again.stop_with("TERM").await;
+    assert!(
+        restarted.banner.iter().any(warned),
+        "{:?}",
+        restarted.banner
+    );
+    restarted.stop_with("TERM").await;
     agent.stop().await;
 }
 
@@ -261,10 +265,10 @@ async fn debug_config_shows_gossip_settings_and_hides_the_key() {
     let agent = TestAgent::with_config(&text).await;
     let agent_self = get(agent.http_address(), "/v1/agent/self").await;
     assert!(!agent_self.text().contains(KEYS[0]));
-    let listed: &Value = &agent_self.json()["DebugConfig"];
-    assert_eq!(listed["EncryptKey"], "hidden");
-    assert_eq!(listed["RetryJoinMaxAttemptsLAN"], 3);
-    assert_eq!(listed["GossipLANProbeInterval"], "100ms");
+    let body: &Value = &agent_self.json()["DebugConfig"];
+    assert_eq!(body["EncryptKey"], "hidden");
+    assert_eq!(body["RetryJoinMaxAttemptsLAN"], 3);
+    assert_eq!(body["GossipLANProbeInterval"], "100ms");
     agent.stop().await;
 }
 

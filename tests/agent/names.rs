@@ -43,9 +43,9 @@ async fn killed_agent_that_returns_at_a_new_address_resolves_immediately() {
     let mut first = client(&server, "127.0.0.2", &data, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
     first.child.kill().await.unwrap();
-    let mut again = client(&server, "127.0.0.3", &data, "web").await;
+    let mut restarted = client(&server, "127.0.0.3", &data, "web").await;
     wait_for_web_at(&server, "127.0.0.3").await;
-    again.child.kill().await.unwrap();
+    restarted.child.kill().await.unwrap();
     server.stop().await;
 }
 
@@ -65,20 +65,20 @@ async fn replacement_for_a_dead_node_resolves_immediately() {
 #[tokio::test]
 async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
     let server = TestAgent::start().await;
-    let (one, other) = (Directory::new(), Directory::new());
-    let mut first = client(&server, "127.0.0.2", &one, "web").await;
+    let (first_data, second_data) = (Directory::new(), Directory::new());
+    let mut first = client(&server, "127.0.0.2", &first_data, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
-    let mut second = client(&server, "127.0.0.3", &other, "intruder").await;
+    let mut second = client(&server, "127.0.0.3", &second_data, "intruder").await;
     let addresses = [
         format!("127.0.0.2:{}", first.port("LAN")),
         format!("127.0.0.3:{}", second.port("LAN")),
     ];
     // Both agents log the conflict with both addresses, and the catalog rejects the second agent's
     // services.
-    let both = ["uses the name c1", &addresses[0], &addresses[1]];
-    let refused = ["syncing to the catalog failed", "is reserved by node"];
-    first.wait_for_lines(&[&both]).await;
-    second.wait_for_lines(&[&both, &refused]).await;
+    let conflict = ["uses the name c1", &addresses[0], &addresses[1]];
+    let rejected = ["syncing to the catalog failed", "is reserved by node"];
+    first.wait_for_lines(&[&conflict]).await;
+    second.wait_for_lines(&[&conflict, &rejected]).await;
     let services = async || {
         let services = get(server.http_address(), "/v1/catalog/node/c1").await;
         let services = services.json()["Services"].clone();

@@ -37,7 +37,7 @@ impl TestAgent {
                 text = self.get(PROMETHEUS).await.text();
                 if lines
                     .iter()
-                    .all(|line| text.lines().any(|have| have == *line))
+                    .all(|line| text.lines().any(|actual| actual == *line))
                 {
                     return;
                 }
@@ -157,25 +157,25 @@ mod metrics {
         assert_eq!(keys, expected);
         let timestamp = metrics_json["Timestamp"].as_str().unwrap();
         assert!(timestamp.ends_with(" +0000 UTC") && timestamp.len() == 29);
-        let named = |list: &str, name: &str| {
+        let find_metric = |list: &str, name: &str| {
             let rows = metrics_json[list].as_array().unwrap();
             rows.iter().find(|row| row["Name"] == name).cloned()
         };
-        let nodes = named("Gauges", "herald_catalog_nodes").unwrap();
+        let nodes = find_metric("Gauges", "herald_catalog_nodes").unwrap();
         assert_eq!(
             nodes,
             json!({"Name": "herald_catalog_nodes", "Value": 1, "Labels": {}})
         );
-        let questions = named("Counters", "herald_dns_questions").unwrap();
+        let questions = find_metric("Counters", "herald_dns_questions").unwrap();
         assert_eq!(questions["Count"], 1);
         assert_eq!(
             questions["Labels"],
             json!({"transport": "udp", "type": "A"})
         );
-        let times = named("Samples", "herald_raft_apply_seconds").unwrap();
-        assert!(times["Count"].as_u64().unwrap() > 0);
-        let mean = times["Sum"].as_f64().unwrap() / times["Count"].as_f64().unwrap();
-        assert!((times["Mean"].as_f64().unwrap() - mean).abs() < 1e-9);
+        let durations = find_metric("Samples", "herald_raft_apply_seconds").unwrap();
+        assert!(durations["Count"].as_u64().unwrap() > 0);
+        let mean = durations["Sum"].as_f64().unwrap() / durations["Count"].as_f64().unwrap();
+        assert!((durations["Mean"].as_f64().unwrap() - mean).abs() < 1e-9);
         agent.stop().await;
     }
 
@@ -192,13 +192,17 @@ mod metrics {
         assert!(text.contains("# TYPE herald_build_info gauge\n"));
         assert!(!text.contains("# EOF"));
         let accept = [("Accept", "application/openmetrics-text;version=1.0.0")];
-        let open = request(agent.http_address(), "GET", PROMETHEUS, &accept, "").await;
+        let openmetrics = request(agent.http_address(), "GET", PROMETHEUS, &accept, "").await;
         assert_eq!(
-            open.header("Content-Type"),
+            openmetrics.header("Content-Type"),
             Some("application/openmetrics-text; version=1.0.0; charset=utf-8")
         );
-        assert!(open.text().contains("# TYPE herald_dns_queries counter\n"));
-        assert!(open.text().ends_with("# EOF\n"));
+        assert!(
+            openmetrics
+                .text()
+                .contains("# TYPE herald_dns_queries counter\n")
+        );
+        assert!(openmetrics.text().ends_with("# EOF\n"));
         agent.stop().await;
     }
 
@@ -397,15 +401,15 @@ mod monitor {
         let api = InProcessApi::start_with(config, false).await;
         let mut slow = LogStream::open(api.address, "").await;
         slow.read_until("\r\n\r\n").await;
-        let mut quick = LogStream::open(api.address, "").await;
-        quick.read_until("\r\n\r\n").await;
+        let mut fast = LogStream::open(api.address, "").await;
+        fast.read_until("\r\n\r\n").await;
         let long = "x".repeat(200_000);
         // More than the sockets can buffer. The fast client reads each line before the next is
         // published.
         for number in 0..100 {
             publish(&api, &format!("{number} {long}"));
-            quick.read_until(&format!("test: {number} ")).await;
-            quick.text.clear();
+            fast.read_until(&format!("test: {number} ")).await;
+            fast.text.clear();
         }
         let gap = "lines were dropped: lines=";
         slow.read_until(gap).await;
@@ -454,11 +458,11 @@ mod monitor {
         assert_eq!((reply.status, &*reply.text()), (429, text));
         assert_eq!(reply.header("Retry-After"), Some("1"));
         streams.remove(0);
-        let opens = async || {
+        let can_open = async || {
             let mut stream = LogStream::open(api.address, "").await;
             stream.read_until("\r\n\r\n").await.contains("200 OK")
         };
-        crate::support::eventually(opens).await;
+        crate::support::eventually(can_open).await;
     }
 
     #[tokio::test]

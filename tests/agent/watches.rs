@@ -24,7 +24,7 @@ async fn wait_for_runs(directory: &Directory, name: &str, count: usize) -> Vec<V
     eventually(async || directory.lines(name).len() >= count).await;
     let lines = directory.lines(name);
     assert_eq!(lines.len(), count, "{lines:?}");
-    lines.iter().map(|it| it.parse().unwrap()).collect()
+    lines.iter().map(|text| text.parse().unwrap()).collect()
 }
 
 async fn start(watches: Value) -> TestAgent {
@@ -103,8 +103,8 @@ async fn catalog_watches_do_not_use_client_connections() {
         "Service": {"Service": "web", "Tags": ["v1"], "Port": 81},
         "Check": {"CheckID": "slow", "Name": "slow", "Status": "warning"}});
     agent.register_in_catalog(registration).await;
-    for (watch, part) in &watches {
-        eventually(async || directory.lines(&name(watch)).concat().contains(part)).await;
+    for (watch, fragment) in &watches {
+        eventually(async || directory.lines(&name(watch)).concat().contains(fragment)).await;
     }
     agent.stop().await;
 }
@@ -203,7 +203,7 @@ async fn an_http_handler_gets_the_change_as_a_request() {
         "x-own: 1",
         &index,
     ] {
-        assert!(head.lines().any(|it| it == line), "{line} in {head}");
+        assert!(head.lines().any(|text| text == line), "{line} in {head}");
     }
     agent.stop().await;
 }

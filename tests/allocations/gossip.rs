@@ -45,7 +45,7 @@ fn measure(run: impl FnOnce()) -> Stats {
 /// Covers a node that receives a ping and acknowledges it.
 pub(super) fn acking_a_ping_does_not_allocate() {
     let address = |last| SocketAddr::from(([127, 0, 0, last], 8301));
-    let own = LocalNode {
+    let local_node = LocalNode {
         name: "node-1".into(),
         address: address(1),
         tags: Tags::new(),
@@ -55,7 +55,7 @@ pub(super) fn acking_a_ping_does_not_allocate() {
     let pool = Serf::new(
         serf,
         swim,
-        own,
+        local_node,
         admission,
         &no_saved_state,
         1,
@@ -164,8 +164,8 @@ pub(super) fn hostile_input_allocates_little() {
         let change = if vector["transport"] == "tcp" {
             measure(|| {
                 let mut assembler = Assembler::new(settings(label), keyring.as_ref());
-                for piece in bytes.chunks(1_000) {
-                    if let Ok(Some(plain)) = assembler.push(piece) {
+                for chunk in bytes.chunks(1_000) {
+                    if let Ok(Some(plain)) = assembler.push(chunk) {
                         assert!(StreamMessage::decode(plain).is_err(), "{id}");
                     }
                 }

@@ -231,9 +231,9 @@ async fn startup_failures_report_their_cause() {
     ] {
         let port = address.port().to_string();
         let finished = start(&["-dns-port=0", "-http-port=0", flag, &port]).await;
-        let named = finished.err.contains(&address.to_string());
+        let names_address = finished.err.contains(&address.to_string());
         assert!(
-            finished.code == 1 && named && finished.err.contains("in use"),
+            finished.code == 1 && names_address && finished.err.contains("in use"),
             "{}",
             finished.err
         );
@@ -413,8 +413,8 @@ async fn misspelt_field_in_a_catalog_registration_is_logged() {
     let mut agent = AgentProcess::start(program(), &["-dev"]).await;
     let http = (Ipv4Addr::LOCALHOST, agent.ports().0).into();
     let body = json!({"Node": "n9", "Address": "10.0.0.9", "Service": {"Service": "a", "Prot": 1}});
-    let done = put(http, "/v1/catalog/register", &body.to_string()).await;
-    assert_eq!((done.status, done.text().trim()), (200, "true"));
+    let response = put(http, "/v1/catalog/register", &body.to_string()).await;
+    assert_eq!((response.status, response.text().trim()), (200, "true"));
     agent
         .wait_for_line(&[
             "[WARN]",
@@ -467,12 +467,12 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
         ("HERALD_CLIENT_INTERFACE", "lo"),
     ];
     let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
-    let has = |agent: &AgentProcess, text: &str| {
+    let assert_banner_has = |agent: &AgentProcess, text: &str| {
         let found = agent.banner.iter().any(|line| line.contains(text));
         assert!(found, "{text} in {:?}", agent.banner);
     };
-    has(&agent, "Client Addr: [127.0.0.1] ");
-    has(&agent, "Cluster Addr: 127.0.0.1 ");
+    assert_banner_has(&agent, "Client Addr: [127.0.0.1] ");
+    assert_banner_has(&agent, "Cluster Addr: 127.0.0.1 ");
     agent.stop_with("TERM").await;
     let template =
         "{{ GetAllInterfaces | include \"network\" \"127.0.0.0/8\" | attr \"address\" }}";
@@ -480,7 +480,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     // A flag wins over the variable.
     let variables = [("CONSUL_BIND_INTERFACE", "none0")];
     let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
-    has(&agent, "Cluster Addr: 127.0.0.1 ");
+    assert_banner_has(&agent, "Cluster Addr: 127.0.0.1 ");
     agent.stop_with("TERM").await;
     let mut command = command(program(), &["agent", "-dev"]);
     command.env("CONSUL_CLIENT_INTERFACE", "none0");
@@ -666,14 +666,14 @@ async fn the_log_is_written_to_a_file_too() {
 
 #[tokio::test]
 async fn flags_that_disable_unsupported_features_are_accepted() {
-    let off = [
+    let flags = [
         "-dev",
         "-grpc-port=-1",
         "-https-port=-1",
         "-syslog=false",
         "-non-voting-server=false",
     ];
-    AgentProcess::start(program(), &off)
+    AgentProcess::start(program(), &flags)
         .await
         .stop_with("TERM")
         .await;
@@ -733,11 +733,11 @@ async fn server_warns_if_its_name_is_not_a_valid_host_name() {
     for (name, warned) in [("a_b", true), ("a.b", true), ("ünï", true), ("a-b1", false)] {
         let agent = AgentProcess::start(program(), &["-dev", "-node", name]).await;
         let warning = format!("The node name {name:?} is not a valid DNS label");
-        let starting = |start: &str| {
+        let has_line_starting = |start: &str| {
             let start = format!("{start}{warning}");
             agent.banner.iter().any(|line| line.starts_with(&start))
         };
-        assert_eq!(starting("==> "), warned, "{:?}", agent.banner);
+        assert_eq!(has_line_starting("==> "), warned, "{:?}", agent.banner);
         let logged = |line: &String| line.contains("[WARN]  agent: ") && line.contains(&warning);
         assert_eq!(
             agent.banner.iter().any(logged),

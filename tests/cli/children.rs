@@ -40,8 +40,8 @@ impl Shell {
         Self::start_command(["script", "-qec", line, "/dev/null"], agent, script)
     }
 
-    fn start_command<const N: usize>(words: [&str; N], agent: &TestAgent, script: &str) -> Self {
-        let mut command = command(words[0].as_ref(), &words[1..]);
+    fn start_command<const N: usize>(argv: [&str; N], agent: &TestAgent, script: &str) -> Self {
+        let mut command = command(argv[0].as_ref(), &argv[1..]);
         command
             .env("HERALD", program())
             .env("SCRIPT", script)

@@ -50,9 +50,9 @@ async fn error_in_local_config_names_the_variable() {
 
 #[tokio::test]
 async fn other_commands_and_programs_pass_through_with_their_exit_code() {
-    for word in ["version", "--help", "catalog", "connect"] {
-        let direct = herald(&[word]).await;
-        herald(&["container", "--", word]).await.assert_output(
+    for argument in ["version", "--help", "catalog", "connect"] {
+        let direct = herald(&[argument]).await;
+        herald(&["container", "--", argument]).await.assert_output(
             direct.code,
             &direct.out,
             &direct.err,

@@ -46,7 +46,7 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
     let script = directory.write("script", "#!/bin/sh\necho $0\n");
     let mut from_input = exec(&agent, &["-"]);
     from_input.stdin(File::open(script).unwrap());
-    let (shell, words, missing, script, others) = tokio::join!(
+    let (shell, without_shell, missing, script, unmatched) = tokio::join!(
         run(&["printf a; sleep 0.3; echo b >&2; printf 'c\\033'; exit 3"]),
         run(&[
             "-shell=false",
@@ -60,13 +60,13 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
         run(&["-service=web", "true"]),
     );
     shell.assert_output(2, &expected_output(&["ab", "c\\u{1b}"], 3), "");
-    words.assert_output(0, &expected_output(&["$HOME;"], 0), "");
+    without_shell.assert_output(0, &expected_output(&["$HOME;"], 0), "");
     let reason = "fork/exec /nowhere/x: no such file or directory";
     missing.assert_output(2, &expected_output(&[reason], 255), "");
     let file = script.out.split_whitespace().nth(1).unwrap();
     script.assert_output(0, &expected_output(&[file], 0), "");
     eventually(async || !Path::new(file).exists()).await;
-    others.assert_output(0, "0 / 0 node(s) completed / acknowledged\n", "");
+    unmatched.assert_output(0, "0 / 0 node(s) completed / acknowledged\n", "");
     assert_cleaned_up(&agent).await;
     agent.stop().await;
 }
@@ -75,15 +75,15 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
 async fn heartbeats_extend_the_wait_and_output_is_limited() {
     let agent = agent_with_remote_exec().await;
     let silent = exec(&agent, &["-wait=1s", "sleep 2.5"]);
-    let loud = exec(&agent, &["head -c 5000000 /dev/zero | tr '\\0' x"]);
-    let (silent, loud) = tokio::join!(finish(silent), finish(loud));
+    let verbose = exec(&agent, &["head -c 5000000 /dev/zero | tr '\\0' x"]);
+    let (silent, verbose) = tokio::join!(finish(silent), finish(verbose));
     silent.assert_output(0, &expected_output(&[], 0), "");
     let lines = [&"x".repeat(4 << 20), "(output ends at 4194304 bytes)"];
     assert!(
-        loud.out == expected_output(&lines, 0),
+        verbose.out == expected_output(&lines, 0),
         "{} bytes; {}",
-        loud.out.len(),
-        loud.err
+        verbose.out.len(),
+        verbose.err
     );
     agent.stop().await;
 }

@@ -17,7 +17,7 @@ async fn forward_config(arguments: &str) -> Finished {
 fn settings(finished: &Finished) -> Vec<&str> {
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
     let lines = finished.out.lines().map(str::trim);
-    lines.filter(|it| !it.starts_with(['#', '-'])).collect()
+    lines.filter(|line| !line.starts_with(['#', '-'])).collect()
 }
 
 #[track_caller]
@@ -41,11 +41,14 @@ async fn address_and_domains_are_read_from_the_agent() {
         }
     };
     let server = format!("DNS=127.0.0.1:{}", agent.dns().port());
-    let both = run_cli(&agent, "forward-config systemd-resolved").await;
+    let both_domains = run_cli(&agent, "forward-config systemd-resolved").await;
     let domains = "Domains=~example.internal ~consul";
-    assert_eq!(settings(&both), ["[Resolve]", &server, domains]);
-    let one = run_cli(&agent, "forward-config systemd-resolved -domain consul").await;
-    assert_eq!(settings(&one), ["[Resolve]", &server, "Domains=~consul"]);
+    assert_eq!(settings(&both_domains), ["[Resolve]", &server, domains]);
+    let single_domain = run_cli(&agent, "forward-config systemd-resolved -domain consul").await;
+    assert_eq!(
+        settings(&single_domain),
+        ["[Resolve]", &server, "Domains=~consul"]
+    );
 }
 
 #[tokio::test]

@@ -180,9 +180,9 @@ async fn cas_writes_and_deletes_only_at_the_index_given() {
 async fn put_acquires_and_releases_a_lock() {
     let agent = TestAgent::start_registered().await;
     let create = async || {
-        let answer = agent.http.put("/v1/session/create", &json!({})).await;
-        let answer: Value = serde_json::from_slice(&answer.unwrap().body).unwrap();
-        answer["ID"].as_str().unwrap().to_owned()
+        let response = agent.http.put("/v1/session/create", &json!({})).await;
+        let response: Value = serde_json::from_slice(&response.unwrap().body).unwrap();
+        response["ID"].as_str().unwrap().to_owned()
     };
     let (holder, other) = (create().await, create().await);
     let put = |flag, session| format!("put -{flag} -session={session} k");

@@ -99,12 +99,12 @@ async fn stop_clean(agent: TestAgent) {
 #[tokio::test]
 async fn program_runs_under_the_lock_which_is_then_cleaned_up() {
     let agent = TestAgent::start_registered().await;
-    for (flags, first) in [
+    for (flags, setup_line) in [
         ("-verbose", "lock at path: p/.lock"),
         ("-verbose -n=2", "semaphore (limit 2) at prefix: p"),
     ] {
         let text = format!(
-            "Setting up {first}\nAttempting lock acquisition\nStarting handler\ntrue\n\
+            "Setting up {setup_line}\nAttempting lock acquisition\nStarting handler\ntrue\n\
              Child terminated, releasing lock\nCleanup succeeded\n"
         );
         let finished = run(&agent, flags, "echo $CONSUL_LOCK_HELD").await;
@@ -166,7 +166,7 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
             .await
             .assert_output(1, "", text);
     }
-    for (held, flags, reason) in [
+    for (holder_flags, flags, reason) in [
         ("", "-n=2", "Existing key does not match semaphore use"),
         ("-n=2", "", "Existing key does not match lock use"),
         (
@@ -175,7 +175,7 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
             "semaphore limit conflict (lock: 2, local: 3)",
         ),
     ] {
-        let holder = holder(agent.http_address(), held, HOLD).await;
+        let holder = holder(agent.http_address(), holder_flags, HOLD).await;
         let text = format!("Lock acquisition failed: {reason}\n");
         run(&agent, flags, "echo ran")
             .await
@@ -189,20 +189,20 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
 async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
     let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
-    let first = holder(address, "", HOLD).await;
+    let setup_line = holder(address, "", HOLD).await;
     let entry = get(address, "/v1/kv/p/.lock").await.json()[0].clone();
     assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
     assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
     let finished = run(&agent, "-try=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
-    let waiting = async || {
+    let start_waiter = async || {
         let contender = Contender::start(program(), address, "-verbose", HOLD);
         contender.wait_for_line("Attempting lock acquisition").await
     };
-    let (interrupted, second) = (waiting().await, waiting().await);
+    let (interrupted, second) = (start_waiter().await, start_waiter().await);
     interrupted.signal("INT");
     interrupted.finish().await.assert_output(1, "", TIMED_OUT);
-    first.finish().await.assert_output(0, "", "");
+    setup_line.finish().await.assert_output(0, "", "");
     assert_eq!(second.wait_for_line("held").await.finish().await.code, 0);
     stop_clean(agent).await;
 }
@@ -225,7 +225,7 @@ async fn contenders_never_run_together() {
 async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
     let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
-    let first = holder(address, "-n=2 -name=first", LINGER).await;
+    let setup_line = holder(address, "-n=2 -name=first", LINGER).await;
     let second = holder(address, "-n=2", HOLD).await;
     let finished = run(&agent, "-n=2 -timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
@@ -233,7 +233,7 @@ async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
     destroy(&agent, "first").await;
     let third = third.wait_for_line("held").await;
     let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
-    first.finish().await.assert_output(0, "", &text);
+    setup_line.finish().await.assert_output(0, "", &text);
     second.finish().await.assert_output(0, "", "");
     third.finish().await.assert_output(0, "", "");
     stop_clean(agent).await;
@@ -320,17 +320,17 @@ async fn renewals_keep_a_session_until_it_is_destroyed_or_unreachable_for_a_ttl(
         PROCESS_TIMEOUT,
     );
     let direct = SessionClient::new(agent.http.clone(), Vec::new());
-    let cut_off = SessionClient::new(through_proxy, Vec::new());
+    let partitioned = SessionClient::new(through_proxy, Vec::new());
     let ttl = Duration::from_secs(2);
     let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
     eventually(async || create(&direct).await.is_ok()).await;
     let (renewed, orphan) = (
         create(&direct).await.unwrap(),
-        create(&cut_off).await.unwrap(),
+        create(&partitioned).await.unwrap(),
     );
     drop(proxy);
     let outlive = async {
-        let Err(loss) = cut_off.keep_alive(&orphan).await;
+        let Err(loss) = partitioned.keep_alive(&orphan).await;
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
         // The holder gives up while the session still exists on the servers.
         assert_eq!(sessions(&agent).await.len(), 3);

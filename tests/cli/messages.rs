@@ -90,7 +90,7 @@ async fn explain_suggests_the_name_that_was_meant() {
     let web = serde_json::json!({"Node": "alpha", "Address": "10.0.0.1",
         "Service": {"Service": "web", "Tags": ["v1"]}});
     agent.register_in_catalog(web).await;
-    for (name, meant) in [
+    for (name, suggestion) in [
         ("web", Some("web.service.consul")),
         ("wbe.service.consul", Some("web.service.consul")),
         ("web.consul", Some("web.service.consul")),
@@ -115,7 +115,7 @@ async fn explain_suggests_the_name_that_was_meant() {
             .find_map(|line| line.split_once("did you mean "));
         assert_eq!(
             advice.map(|(_, it)| it.trim_end_matches('?')),
-            meant,
+            suggestion,
             "{out}"
         );
     }

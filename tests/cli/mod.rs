@@ -79,8 +79,8 @@ impl Finished {
     /// Asserts the exit code, stdout and stderr.
     #[track_caller]
     pub(crate) fn assert_output(&self, code: i32, out: &str, err: &str) {
-        let have = (self.code, self.out.as_str(), self.err.as_str());
-        assert_eq!(have, (code, out, err));
+        let actual = (self.code, self.out.as_str(), self.err.as_str());
+        assert_eq!(actual, (code, out, err));
     }
 }
 

@@ -51,8 +51,8 @@ async fn control_characters_are_escaped_except_in_json() {
         (&[][..], "a\u{1b}[2J\tü\r\n", "a\\u{1b}[2J\tü\\r\n"),
         (&["-log-json"], json, json),
     ] {
-        let end = HEAD.to_owned() + &chunk(sent) + "0\r\n\r\n";
-        let script = ScriptedServer::start(vec![end]).await;
+        let response = HEAD.to_owned() + &chunk(sent) + "0\r\n\r\n";
+        let script = ScriptedServer::start(vec![response]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], format].concat()).await;
         assert_eq!(finished.out, printed);
@@ -67,9 +67,9 @@ async fn server_logs_rejected_rpc_connections_with_the_limit_setting() {
     let agent_self = get(http, "/v1/agent/self").await.json();
     let port = agent_self["DebugConfig"]["ServerPort"].as_u64().unwrap();
     let port = u16::try_from(port).unwrap();
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..3 {
-        held.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
+        connections.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
     }
     agent
         .wait_for_line(&["[WARN]", "127.0.0.1", "limits.rpc_max_conns_per_client"])
@@ -86,8 +86,8 @@ async fn flags_become_parameters() {
             "GET /v1/agent/monitor?loglevel=debug&logjson HTTP/1.1",
         ),
     ] {
-        let end = HEAD.to_owned() + &chunk("a\n") + &chunk("b\n") + "0\r\n\r\n";
-        let mut script = ScriptedServer::start(vec![end]).await;
+        let response = HEAD.to_owned() + &chunk("a\n") + &chunk("b\n") + "0\r\n\r\n";
+        let mut script = ScriptedServer::start(vec![response]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], arguments].concat()).await;
         let text = "The log stream ended: the agent has stopped or crashed.\n";
@@ -163,8 +163,8 @@ async fn real_agents_log_is_streamed_at_the_requested_level() {
             let name = "-name=a_b.c";
             herald(&["services", "register", &address, name]).await;
             herald(&["services", "deregister", &address, "-id=a_b.c"]).await;
-            let soon = std::time::Duration::from_millis(500);
-            while let Ok(line) = tokio::time::timeout(soon, lines.next_line()).await {
+            let poll_timeout = std::time::Duration::from_millis(500);
+            while let Ok(line) = tokio::time::timeout(poll_timeout, lines.next_line()).await {
                 let line = line.unwrap().unwrap();
                 if line.contains("[WARN]") {
                     return line;
@@ -173,8 +173,8 @@ async fn real_agents_log_is_streamed_at_the_requested_level() {
         }
     });
     let line = line.await.expect("the agent logs something");
-    let part = "[WARN]  local: the service name is not a valid host name";
-    assert!(line.contains(part), "{line}");
+    let fragment = "[WARN]  local: the service name is not a valid host name";
+    assert!(line.contains(fragment), "{line}");
     agent.stop_with("TERM").await;
     let finished = tokio::time::timeout(PROCESS_TIMEOUT, child.wait_with_output()).await;
     let finished = finished.expect("monitor exits with the agent").unwrap();

@@ -15,10 +15,10 @@ async fn members_prints_a_table() {
     let agent = TestAgent::start().await;
     let version = env!("CARGO_PKG_VERSION");
     let table = |name: &str, address: SocketAddr| {
-        let (address, names) = (address.to_string(), name.len());
-        let addresses = address.len();
+        let (address, name_width) = (address.to_string(), name.len());
+        let address_width = address.len();
         format!(
-            "{:names$}  {:addresses$}  Status  Type    Build         Protocol  DC   Segment\n\
+            "{:name_width$}  {:address_width$}  Status  Type    Build         Protocol  DC   Segment\n\
              {name}  {address}  alive   server  herald/{version}  2         dc1  <all>\n",
             "Node", "Address"
         )
@@ -75,7 +75,7 @@ async fn members_without_a_match_exit_with_2() {
 #[tokio::test]
 async fn connection_error_names_the_address() {
     let error = "dial tcp 127.0.0.1:9: connect: connection refused\n";
-    for (arguments, what, path) in [
+    for (arguments, action, path) in [
         (
             &["members"][..],
             "retrieving members",
@@ -106,7 +106,7 @@ async fn connection_error_names_the_address() {
         ),
     ] {
         let finished = herald(&[arguments, &["-http-addr=127.0.0.1:9"]].concat()).await;
-        let text = format!("Error {what}: Get \"http://127.0.0.1:9/v1/{path}\": {error}");
+        let text = format!("Error {action}: Get \"http://127.0.0.1:9/v1/{path}\": {error}");
         finished.assert_output(1, "", &text);
     }
 }
@@ -118,10 +118,10 @@ async fn services_are_registered_listed_and_deregistered() {
                  -tagged-address lan=10.0.0.9:81";
     let finished = run_cli(&agent, flags).await;
     finished.assert_output(0, "Registered service: web\n", "");
-    let found: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
-    assert_eq!(found["Meta"], json!({"a": "b"}));
+    let service: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
+    assert_eq!(service["Meta"], json!({"a": "b"}));
     assert_eq!(
-        found["TaggedAddresses"]["lan"],
+        service["TaggedAddresses"]["lan"],
         json!({"Address": "10.0.0.9", "Port": 81})
     );
     for (arguments, table) in [
@@ -160,8 +160,8 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let text = "This agent has no service with ID \"gone\". Only the agent that registered a \
                 service can remove it: see -http-addr.\n";
     finished.assert_output(1, "Deregistered service: db\n", text);
-    let none: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
-    assert_eq!(none, json!({}));
+    let remaining: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
+    assert_eq!(remaining, json!({}));
     agent.stop().await;
 }
 
@@ -331,15 +331,15 @@ async fn services_of_a_file_in_hcl_are_registered() {
     let registered = run_cli(&agent, &format!("services register {file}")).await;
     let lines = "Registered service: web\nRegistered service: db\n";
     registered.assert_output(0, lines, "");
-    let found: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
+    let service: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
     assert_eq!(
-        (&found["Service"], &found["Port"], &found["Tags"]),
+        (&service["Service"], &service["Port"], &service["Tags"]),
         (&json!("web"), &json!(80), &json!(["v1"]))
     );
-    assert_eq!(found["Meta"], json!({"Rack_No": "7"}));
-    assert_eq!(found["EnableTagOverride"], true);
-    let found: serde_json::Value = agent.http.get("/v1/agent/service/db").await.unwrap();
-    assert_eq!(found["Weights"], json!({"Passing": 3, "Warning": 1}));
+    assert_eq!(service["Meta"], json!({"Rack_No": "7"}));
+    assert_eq!(service["EnableTagOverride"], true);
+    let service: serde_json::Value = agent.http.get("/v1/agent/service/db").await.unwrap();
+    assert_eq!(service["Weights"], json!({"Passing": 3, "Warning": 1}));
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
     let removed = run_cli(&agent, &format!("services deregister {file}")).await;
@@ -348,8 +348,8 @@ async fn services_of_a_file_in_hcl_are_registered() {
         "Deregistered service: w1\nDeregistered service: db\n",
         "",
     );
-    let none: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
-    assert_eq!(none, json!({}));
+    let remaining: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
+    assert_eq!(remaining, json!({}));
     agent.stop().await;
 }
 
@@ -408,13 +408,13 @@ async fn the_catalog_is_listed() {
             "TaggedAddresses": {"lan": "10.0.0.7", "wan": "1.2.3.4"},
             "Service": {"Service": "db"}}))
         .await;
-    let own: serde_json::Value = agent.http.get("/v1/catalog/node/n1").await.unwrap();
-    let own = own["Node"]["ID"].as_str().unwrap();
+    let agent_json: serde_json::Value = agent.http.get("/v1/catalog/node/n1").await.unwrap();
+    let agent_json = agent_json["Node"]["ID"].as_str().unwrap();
     let nodes = format!(
         "Node   ID        Address    DC\n\
          n1     {}  127.0.0.1  dc1\n\
          other  11111111  10.0.0.7   dc1\n",
-        &own[..8]
+        &agent_json[..8]
     );
     let other = "Node   ID        Address   DC\nother  11111111  10.0.0.7  dc1\n";
     let detailed = format!(
@@ -476,10 +476,10 @@ async fn filters_are_forwarded_verbatim() {
 #[tokio::test]
 async fn info_prints_stats_in_groups() {
     let agent = TestAgent::start().await;
-    let own: serde_json::Value = agent.http.get("/v1/agent/self").await.unwrap();
+    let agent_json: serde_json::Value = agent.http.get("/v1/agent/self").await.unwrap();
     let finished = run_cli(&agent, "info").await;
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
-    let groups = own["Stats"].as_object().unwrap();
+    let groups = agent_json["Stats"].as_object().unwrap();
     let shape = groups.iter().flat_map(|(group, stats)| {
         let keys = stats.as_object().unwrap().keys();
         let lines = keys.map(|key| format!("\t{key} = "));

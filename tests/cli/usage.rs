@@ -185,13 +185,13 @@ Usage: herald validate [options] [FILES...]
 ";
     herald(&["validate", "-h"]).await.assert_output(0, text, "");
     let finished = herald(&["members", "-h"]).await;
-    let part = "
+    let fragment = "
   -http-addr=<address>
      Address of the agent's HTTP interface: host:port, http://host:port,
      https://host:port or unix:///path. Also HERALD_HTTP_ADDR or
      CONSUL_HTTP_ADDR. Default 127.0.0.1:8500
 ";
-    assert!(finished.out.contains(part), "{}", finished.out);
+    assert!(finished.out.contains(fragment), "{}", finished.out);
     assert!(finished.out.lines().all(|line| line.len() <= 80));
 }
 

@@ -32,17 +32,17 @@ async fn without_a_handler_the_result_is_printed_once() {
     let service = json!({"Name": "web", "Tags": ["v1"], "Check": {"TTL": "1h", "Status": "warning",
         "Name": "<alive>"}});
     agent.register(service).await;
-    let shown = "{\n    \"consul\": [],\n    \"web\": [\n        \"v1\"\n    ]\n}\n";
+    let expected = "{\n    \"consul\": [],\n    \"web\": [\n        \"v1\"\n    ]\n}\n";
     run_cli(&agent, "watch -type services")
         .await
-        .assert_output(0, shown, "");
+        .assert_output(0, expected, "");
     let finished = run_cli(&agent, "watch -type=service -service=web -tag=v2").await;
     finished.assert_output(0, "[]\n", "");
     let finished = run_cli(&agent, "watch -type=service -service=web -passingonly true").await;
     finished.assert_output(0, "[]\n", "");
     let finished = run_cli(&agent, "watch -type=service -service=web").await;
-    let found: serde_json::Value = serde_json::from_str(&finished.out).unwrap();
-    assert_eq!(found[0]["Service"]["Service"], "web");
+    let rows: serde_json::Value = serde_json::from_str(&finished.out).unwrap();
+    assert_eq!(rows[0]["Service"]["Service"], "web");
     // Keys are in the API's order, not sorted.
     assert!(
         finished.out.starts_with("[\n    {\n        \"Node\": {\n"),
@@ -68,10 +68,10 @@ async fn without_a_handler_the_result_is_printed_once() {
 async fn handler_runs_initially_and_on_each_change() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
-    let (seen, indexes) = (directory.0.join("seen"), directory.0.join("indexes"));
+    let (input_file, indexes) = (directory.0.join("seen"), directory.0.join("indexes"));
     let program = format!(
         "cat >>{}; echo $CONSUL_INDEX >>{}",
-        seen.display(),
+        input_file.display(),
         indexes.display()
     );
     // An empty catalog and the first entry, the agent itself, have the same index.
@@ -86,7 +86,7 @@ async fn handler_runs_initially_and_on_each_change() {
     let indexes = directory.lines("indexes");
     let indexes: Vec<u64> = indexes.iter().map(|line| line.parse().unwrap()).collect();
     assert!(
-        indexes.len() >= 2 && indexes.is_sorted_by(|one, next| one < next),
+        indexes.len() >= 2 && indexes.is_sorted_by(|previous, next| previous < next),
         "{indexes:?}"
     );
     signal(child.id().unwrap(), "INT");
@@ -110,7 +110,7 @@ async fn key_watches_print_and_track_changes() {
     eventually(async || directory.lines("seen").len() == 2).await;
     let listed: serde_json::Value = directory.lines("seen")[1].parse().unwrap();
     let index = &listed[0]["ModifyIndex"];
-    let shown = format!(
+    let expected = format!(
         r#"{{
     "Key": "a/b",
     "CreateIndex": {index},
@@ -124,7 +124,7 @@ async fn key_watches_print_and_track_changes() {
     );
     run_cli(&agent, "watch -type=key -key=a/b")
         .await
-        .assert_output(0, &shown, "");
+        .assert_output(0, &expected, "");
     signal(child.id().unwrap(), "INT");
     assert_eq!(exit_code(child).await, Some(0));
     agent.stop().await;
@@ -142,8 +142,8 @@ async fn handler_gets_each_event_once() {
     ])
     .await;
     let directory = Directory::new();
-    let seen = directory.0.join("seen");
-    let program = format!("cat >>{}", seen.display());
+    let input_file = directory.0.join("seen");
+    let program = format!("cat >>{}", input_file.display());
     let child = start(
         &script.address.to_string(),
         &["-type=event", "-name=deploy", &program],
@@ -183,8 +183,8 @@ async fn watch_restarts_when_the_index_goes_backwards() {
     ])
     .await;
     let directory = Directory::new();
-    let seen = directory.0.join("seen");
-    let program = format!("echo $CONSUL_INDEX $(cat) >>{}", seen.display());
+    let input_file = directory.0.join("seen");
+    let program = format!("echo $CONSUL_INDEX $(cat) >>{}", input_file.display());
     let child = start(&script.address.to_string(), &["-type=services", &program]);
     for query in [
         "",
@@ -216,8 +216,9 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
     ])
     .await;
     let address = format!("-http-addr={}", script.address);
-    let words = ["test $CONSUL_INDEX", "= 10"];
-    let finished = herald(&[&["watch", &address, "-type=services"], &words[..]].concat()).await;
+    let command_words = ["test $CONSUL_INDEX", "= 10"];
+    let finished =
+        herald(&[&["watch", &address, "-type=services"], &command_words[..]].concat()).await;
     // The backoff does not grow while there is no leader.
     let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); trying \
                  again in 1s\n";

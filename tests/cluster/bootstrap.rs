@@ -23,9 +23,9 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
         cluster.wait_for_addresses(service, &[WEB]).await;
     }
     for server in &cluster.servers {
-        let own = json!({"Name": format!("own-{}", server.name), "Port": 80});
+        let registration = json!({"Name": format!("own-{}", server.name), "Port": 80});
         server
-            .put("/v1/agent/service/register", &own)
+            .put("/v1/agent/service/register", &registration)
             .await
             .unwrap();
     }
@@ -77,9 +77,9 @@ async fn commands_from_common_guides_form_a_cluster_with_a_client() {
             format!("--data-dir={}", data.display()),
         ];
         // `--join ADDRESS` is typed as two arguments.
-        let words = arguments.iter().flat_map(|text| text.split(' '));
-        let words: Vec<_> = words.map(str::to_owned).collect();
-        Server::spawn(&name, ip(number), directory, &words)
+        let argv = arguments.iter().flat_map(|text| text.split(' '));
+        let argv: Vec<_> = argv.map(str::to_owned).collect();
+        Server::spawn(&name, ip(number), directory, &argv)
     };
     let join = || format!("--join {}", ip(1));
     let mut cluster = TestCluster::empty();
@@ -136,8 +136,8 @@ async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
     let all = ["s1", "s2", "s3", "s4", "s5"];
     cluster.wait_for_voters(&all).await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    let late = &cluster.servers[3];
-    late.register("late", WEB).await.unwrap();
+    let learner = &cluster.servers[3];
+    learner.register("late", WEB).await.unwrap();
     cluster.wait_for_addresses("late", &[WEB]).await;
     load.finish(&cluster).await;
 }

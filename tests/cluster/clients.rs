@@ -45,45 +45,47 @@ async fn check(agent: &Server) -> Option<(String, String)> {
 async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
-    let (mut one, two) = (cluster.client("c1", 11), cluster.client("c2", 12));
+    let (mut first, second) = (cluster.client("c1", 11), cluster.client("c2", 12));
     // A service registered at a client resolves everywhere.
-    register_web(&one).await;
-    register_web(&two).await;
+    register_web(&first).await;
+    register_web(&second).await;
     let pass = "/v1/agent/check/pass/service:web";
-    wait_until(async || two.put(pass, &json!({})).await.is_ok()).await;
+    wait_until(async || second.put(pass, &json!({})).await.is_ok()).await;
     let warn = "/v1/agent/check/warn/service:web?note=slow";
-    wait_until(async || one.put(warn, &json!({})).await.is_ok()).await;
-    wait_until(async || two.voters().await.len() == 3).await;
+    wait_until(async || first.put(warn, &json!({})).await.is_ok()).await;
+    wait_until(async || second.voters().await.len() == 3).await;
     // For data that only servers have, the client names a server to query.
-    let digest = two.get("/v1/operator/catalog/digest").await;
+    let digest = second.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
     assert!(text.contains("to a server, such as s1 (127."), "{text}");
-    let both = [one.ip, two.ip];
+    let both = [first.ip, second.ip];
     cluster.wait_for_addresses("web", &both).await;
-    wait_for_web(&[&one, &two], &both).await;
+    wait_for_web(&[&first, &second], &both).await;
     // An instance whose agent dies leaves all answers. Check results are persisted within a second.
-    let checks_file = one.directory.0.join("data/local/checks");
-    wait_until(async || std::fs::read_to_string(&checks_file).is_ok_and(|it| it.contains("slow")))
-        .await;
-    one.kill();
-    cluster.wait_for_addresses("web", &[two.ip]).await;
-    wait_for_web(&[&two], &[two.ip]).await;
+    let checks_file = first.directory.0.join("data/local/checks");
+    wait_until(async || {
+        std::fs::read_to_string(&checks_file).is_ok_and(|value| value.contains("slow"))
+    })
+    .await;
+    first.kill();
+    cluster.wait_for_addresses("web", &[second.ip]).await;
+    wait_for_web(&[&second], &[second.ip]).await;
     // So far the node may only be marked unreachable, and its failure would then be recorded after
     // its return.
     wait_until(async || {
-        let critical = two.get("/v1/health/state/critical").await;
+        let critical = second.get("/v1/health/state/critical").await;
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
     })
     .await;
     // The agent returns with its services and their check results.
-    one.start();
+    first.start();
     cluster.wait_for_addresses("web", &both).await;
-    wait_for_web(&[&one, &two], &both).await;
-    let known = Some(("warning".to_owned(), "slow".to_owned()));
-    assert_eq!(check(&one).await, known);
+    wait_for_web(&[&first, &second], &both).await;
+    let expected = Some(("warning".to_owned(), "slow".to_owned()));
+    assert_eq!(check(&first).await, expected);
     // Without any server, the clients answer from their cache and mark the answers as stale.
     cluster.servers.iter_mut().for_each(Server::kill);
-    for client in [&one, &two] {
+    for client in [&first, &second] {
         wait_until(async || {
             assert_eq!(client.addresses("web").await.len(), 2, "{}", client.name);
             client.extended_errors("web").await == [3]
@@ -94,10 +96,10 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     cluster.wait_for_leader().await;
     let web = Ipv4Addr::new(10, 0, 0, 1);
     wait_until(async || cluster.servers[0].register("web", web).await.is_ok()).await;
-    let all = [one.ip, two.ip, web];
+    let all = [first.ip, second.ip, web];
     cluster.wait_for_addresses("web", &all).await;
-    wait_for_web(&[&one, &two], &all).await;
-    for client in [&one, &two] {
+    wait_for_web(&[&first, &second], &all).await;
+    for client in [&first, &second] {
         wait_until(async || client.extended_errors("web").await.is_empty()).await;
     }
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -108,8 +110,8 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
 async fn with_allow_stale_off_a_follower_queries_the_leader() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
-        let off = "-hcl=dns_config { allow_stale = false }";
-        cluster.add(number, &["-bootstrap-expect=3", off]);
+        let no_stale = "-hcl=dns_config { allow_stale = false }";
+        cluster.add(number, &["-bootstrap-expect=3", no_stale]);
     }
     let leader = cluster.wait_for_leader().await;
     for number in 0..20 {
@@ -122,13 +124,13 @@ async fn with_allow_stale_off_a_follower_queries_the_leader() {
             assert_eq!(server.extended_errors(&name).await, [0_u16; 0]);
         }
     }
-    let left = (leader + 1) % 3;
-    for index in (0..3).filter(|index| *index != left) {
+    let survivor_index = (leader + 1) % 3;
+    for index in (0..3).filter(|index| *index != survivor_index) {
         cluster.servers[index].kill();
     }
-    let alone = &cluster.servers[left];
-    wait_until(async || alone.extended_errors("web0").await == [22]).await;
-    assert!(alone.addresses("web0").await.is_empty());
+    let survivor = &cluster.servers[survivor_index];
+    wait_until(async || survivor.extended_errors("web0").await == [22]).await;
+    assert!(survivor.addresses("web0").await.is_empty());
 }
 
 #[tokio::test]
@@ -142,7 +144,7 @@ async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_died() {
 }
 
 /// Kills one of two servers, and so their quorum, while a client agent is idle.
-async fn idle_client_notices_a_server_failure(of_its_own_server: bool) {
+async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
     let mut cluster = TestCluster::start(2).await;
     cluster.wait_for_voters(&["s1", "s2"]).await;
     let client = cluster.client("c1", 11);
@@ -150,7 +152,7 @@ async fn idle_client_notices_a_server_failure(of_its_own_server: bool) {
         client
             .try_addresses("consul")
             .await
-            .is_some_and(|it| it.len() == 2)
+            .is_some_and(|value| value.len() == 2)
     })
     .await;
     // The client sends all its calls to one server.
@@ -159,7 +161,7 @@ async fn idle_client_notices_a_server_failure(of_its_own_server: bool) {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
     let uses_first = rpc_call_count(&cluster.servers[0]).await >= before + 20;
-    let victim = usize::from(uses_first != of_its_own_server);
+    let victim = usize::from(uses_first != kill_own_server);
 
     wait_until_idle(&cluster, Duration::from_secs(6)).await;
     assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
@@ -174,8 +176,8 @@ async fn rpc_call_count(server: &Server) -> u64 {
     server.metric("herald_rpc_calls_total").await.unwrap()
 }
 
-/// Waits until no server has answered a call for `time`.
-async fn wait_until_idle(cluster: &TestCluster, time: Duration) {
+/// Waits until no server has answered a call for `duration`.
+async fn wait_until_idle(cluster: &TestCluster, duration: Duration) {
     let (mut total, mut since) = (0, clock::now());
     wait_until(async || {
         let before = std::mem::take(&mut total);
@@ -185,7 +187,7 @@ async fn wait_until_idle(cluster: &TestCluster, time: Duration) {
         if total != before {
             since = clock::now();
         }
-        since.elapsed() > time
+        since.elapsed() > duration
     })
     .await;
 }

@@ -25,8 +25,8 @@ async fn clock_offset_hours(server: &Server) -> i64 {
         .as_u64()
         .expect("the host info has a time");
     let seconds = |time: u64| i64::try_from(time).expect("the time fits in an i64");
-    let off = seconds(time / 1_000_000_000) - seconds(clock::since_epoch().as_secs());
-    (off + 1_800).div_euclid(3_600)
+    let offset = seconds(time / 1_000_000_000) - seconds(clock::since_epoch().as_secs());
+    (offset + 1_800).div_euclid(3_600)
 }
 
 #[tokio::test]
@@ -81,7 +81,10 @@ async fn wall_clock_jumps_have_no_effect() {
         }
     }
     // A slow machine may cause an election, but not one per jump.
-    let now = cluster.servers[leader].metric("herald_raft_term").await;
-    assert!(now <= term.map(|term| term + 2), "{now:?} after {term:?}");
+    let new_term = cluster.servers[leader].metric("herald_raft_term").await;
+    assert!(
+        new_term <= term.map(|term| term + 2),
+        "{new_term:?} after {term:?}"
+    );
     load.finish(&cluster).await;
 }

@@ -308,10 +308,10 @@ async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
         let output = server.log().split_off(before);
         let raft = server.directory.0.join("data/raft");
         let repair = format!("move {}", raft.display());
-        let named = output
+        let names_repair = output
             .replace("move the directory ", "move ")
             .contains(&repair);
-        assert!(named && output.contains("start again"), "{output}");
+        assert!(names_repair && output.contains("start again"), "{output}");
         fs::rename(&raft, server.directory.0.join(format!("moved-{before}"))).unwrap();
         server.start();
     }
@@ -430,15 +430,20 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     };
     // By then the leader has opened all its connections, and those keep working.
     write_until(&|| newest_snapshot(follower).is_some()).await;
-    let (process, usual) = (follower.process_id(), getrlimit(Resource::Nofile));
+    let (process, original_limit) = (follower.process_id(), getrlimit(Resource::Nofile));
     let limit = |current| {
-        let (process, maximum) = (Pid::from_raw(process.cast_signed()), usual.maximum);
+        let (process, maximum) = (Pid::from_raw(process.cast_signed()), original_limit.maximum);
         prlimit(process, Resource::Nofile, Rlimit { current, maximum }).unwrap();
     };
     limit(Some(0));
     let failures = ["a snapshot has failed", "Raft has stopped"];
-    write_until(&|| failures.iter().any(|it| follower.log().contains(it))).await;
-    limit(usual.maximum);
+    write_until(&|| {
+        failures
+            .iter()
+            .any(|message| follower.log().contains(message))
+    })
+    .await;
+    limit(original_limit.maximum);
     assert!(!follower.log().contains("Raft has stopped"));
     let before = newest_snapshot(follower);
     write_until(&|| newest_snapshot(follower) > before).await;

@@ -34,13 +34,13 @@ async fn index(server: &Server, query: &str) -> Option<u64> {
 
 /// Returns the index of the first catalog read that succeeds.
 async fn first_index(server: &Server, query: &str) -> u64 {
-    let mut found = None;
+    let mut first = None;
     wait_until(async || {
-        found = index(server, query).await;
-        found.is_some()
+        first = index(server, query).await;
+        first.is_some()
     })
     .await;
-    found.expect("`wait_until` saw a successful read")
+    first.expect("`wait_until` saw a successful read")
 }
 
 #[tokio::test]
@@ -108,8 +108,12 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
     for (server, before) in cluster.servers.iter().zip(before) {
-        let now = first_index(server, "?stale").await;
-        assert!(now >= before, "{}: {now} after {before}", server.name);
+        let current = first_index(server, "?stale").await;
+        assert!(
+            current >= before,
+            "{}: {current} after {before}",
+            server.name
+        );
     }
     cluster.wait_for_leader().await;
     for number in 0..20 {
@@ -118,10 +122,10 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
             .await;
     }
     for server in &cluster.servers {
-        let now = first_index(server, "").await;
+        let current = first_index(server, "").await;
         assert!(
-            Some(now) >= observed,
-            "{}: {now} after {observed:?}",
+            Some(current) >= observed,
+            "{}: {current} after {observed:?}",
             server.name
         );
         assert_eq!(server.voters().await, voters);
@@ -137,18 +141,18 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     load.wait_for_progress(&[0, 1, 2]).await;
     // A server has persisted what it acknowledged, even just before the kill.
     register(&cluster.servers[0], "web").await;
-    let seen = index(&cluster.servers[0], "?stale").await;
+    let index_before = index(&cluster.servers[0], "?stale").await;
     cluster.servers.iter_mut().for_each(Server::kill);
-    let alone = &mut cluster.servers[0];
-    alone.start();
-    wait_until(async || alone.try_addresses("web").await == Some(vec!["10.0.0.1".to_owned()]))
+    let survivor = &mut cluster.servers[0];
+    survivor.start();
+    wait_until(async || survivor.try_addresses("web").await == Some(vec!["10.0.0.1".to_owned()]))
         .await;
-    assert!(Some(first_index(alone, "?stale").await) >= seen);
+    assert!(Some(first_index(survivor, "?stale").await) >= index_before);
     // The answer is marked as Stale Answer (RFC 8914 §4.4).
-    assert_eq!(alone.extended_errors("web").await, [3]);
+    assert_eq!(survivor.extended_errors("web").await, [3]);
     let acknowledged = load.acknowledged_by(0);
     let before = clock::now();
-    let rejected = alone.register("more", WEB).await;
+    let rejected = survivor.register("more", WEB).await;
     let Err(RequestError::Status { status, text }) = rejected else {
         panic!("{rejected:?}");
     };
@@ -156,9 +160,9 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     // The server waited for a leader before it failed the write.
     assert!(before.elapsed() >= Duration::from_secs(1));
     assert_eq!(load.acknowledged_by(0), acknowledged);
-    let stale = alone.get("/v1/catalog/service/web?stale").await.unwrap();
+    let stale = survivor.get("/v1/catalog/service/web?stale").await.unwrap();
     assert_eq!(stale[0]["Address"], "10.0.0.1");
-    assert_eq!(alone.addresses("web").await, ["10.0.0.1"]);
+    assert_eq!(survivor.addresses("web").await, ["10.0.0.1"]);
     for server in cluster.servers.iter_mut().filter(|it| !it.is_running()) {
         server.start();
     }
@@ -171,20 +175,24 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
 async fn rolling_restart_loses_nothing() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
-    for place in 0..3 {
-        register(&cluster.servers[place], &format!("before{place}")).await;
-        cluster.servers[place].terminate().await;
-        register(&cluster.servers[(place + 1) % 3], &format!("during{place}")).await;
-        cluster.servers[place].start();
+    for position in 0..3 {
+        register(&cluster.servers[position], &format!("before{position}")).await;
+        cluster.servers[position].terminate().await;
+        register(
+            &cluster.servers[(position + 1) % 3],
+            &format!("during{position}"),
+        )
+        .await;
+        cluster.servers[position].start();
         cluster.wait_for_leader().await;
         load.wait_for_progress(&[0, 1, 2]).await;
     }
-    for place in 0..3 {
+    for position in 0..3 {
         cluster
-            .wait_for_addresses(&format!("before{place}"), &[WEB])
+            .wait_for_addresses(&format!("before{position}"), &[WEB])
             .await;
         cluster
-            .wait_for_addresses(&format!("during{place}"), &[WEB])
+            .wait_for_addresses(&format!("during{position}"), &[WEB])
             .await;
     }
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -199,7 +207,7 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
     load.wait_for_progress(&[0, 1, 2]).await;
     let (frozen, frozen_at) = (&cluster.servers[leader], clock::monotonic());
     frozen.signal(Signal::SIGSTOP);
-    let others: Vec<_> = (0..3).filter(|place| *place != leader).collect();
+    let others: Vec<_> = (0..3).filter(|position| *position != leader).collect();
     let old = format!("{}:8300", frozen.ip);
     wait_until(async || {
         let observed = cluster.servers[others[0]].leader().await;
@@ -212,15 +220,15 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
     }
     // A queued read is the first thing the old leader sees when it resumes. It must not serve that
     // read as the leader.
-    let known = index(&cluster.servers[others[0]], "").await;
+    let committed_index = index(&cluster.servers[others[0]], "").await;
     let waking = async {
         load.wait_for_progress(&others).await;
         frozen.signal(Signal::SIGCONT);
     };
     let (first, ()) = tokio::join!(index(frozen, ""), waking);
     assert!(
-        first.is_none() || first >= known,
-        "{first:?} after {known:?}"
+        first.is_none() || first >= committed_index,
+        "{first:?} after {committed_index:?}"
     );
     cluster.wait_for_leader().await;
     cluster.wait_for_addresses("web", &[WEB]).await;

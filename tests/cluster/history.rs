@@ -52,7 +52,7 @@ async fn execute(
 ) -> OperationOutcome {
     let address = SocketAddr::from((ip, 8500)).to_string();
     let http = HttpClient::new(address.parse().unwrap(), None, timeout);
-    let changed = match operation {
+    let write_result = match operation {
         Operation::Register(port) => {
             let body = json!({"Node": key, "Address": "10.0.0.1",
                 "Service": {"ID": key, "Service": key, "Port": port}});
@@ -65,7 +65,7 @@ async fn execute(
         Operation::Read => return read(&http, key, "?consistent").await,
         Operation::ReadLeased => return read(&http, key, "").await,
     };
-    match changed {
+    match write_result {
         Ok(_) => OperationOutcome::Done,
         Err(RequestError::Connect { .. }) => OperationOutcome::Rejected,
         Err(RequestError::Status { status, text }) => match (status.as_u16(), &*text) {
@@ -118,8 +118,8 @@ impl Faults {
         let server = &mut cluster.servers[index];
         let partition =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
-        let is_due = partition.is_some() && self.counts.is_empty();
-        let kind = if is_due {
+        let force_partition = partition.is_some() && self.counts.is_empty();
+        let kind = if force_partition {
             8
         } else {
             self.random.random_range(0..9)
@@ -181,11 +181,11 @@ fn env_number(name: &str) -> Option<u64> {
     Some(text.parse().expect("the variable is a number"))
 }
 
-/// Runs clients against all servers while injecting faults for `length`.
+/// Runs clients against all servers while injecting faults for `duration`.
 async fn run(
     cluster: &mut TestCluster,
     network: Option<&Network>,
-    (seed, length): (u64, Duration),
+    (seed, duration): (u64, Duration),
     keys: &[Keys],
     locks: &Locks,
 ) -> Faults {
@@ -215,7 +215,7 @@ async fn run(
         counts: BTreeMap::new(),
     };
     let inject_faults = async {
-        let until = clock::now() + length;
+        let until = clock::now() + duration;
         while clock::now() < until {
             faults.inject_next(cluster, network).await;
         }
@@ -288,11 +288,11 @@ async fn check_history(network: Option<Network>) {
     let keys: Vec<_> = (0..KEYS)
         .map(|number| Keys::new(&format!("key{number}")))
         .collect();
-    let length = Duration::from_secs(seconds);
+    let duration = Duration::from_secs(seconds);
     let faults = run(
         &mut cluster,
         network.as_ref(),
-        (seed, length),
+        (seed, duration),
         &keys,
         &locks,
     )
@@ -306,14 +306,14 @@ async fn check_history(network: Option<Network>) {
     }
     cluster.wait_for_same_catalog().await;
     assert!(!faults.counts.is_empty());
-    assert!(counts.changes > 0 && counts.reads > 0 && counts.leased > 0);
+    assert!(counts.writes > 0 && counts.reads > 0 && counts.leased > 0);
 }
 
 #[tokio::test]
 async fn checker_detects_a_stale_read() {
     let mut cluster = TestCluster::start(3).await;
     let leader = cluster.wait_for_leader().await;
-    let alone = (leader + 1) % 3;
+    let isolated = (leader + 1) % 3;
     let (key, consistent, stale) = ("key", History::default(), History::default());
     let record = async |server: &Server, operation| {
         wait_until(async || {
@@ -330,15 +330,15 @@ async fn checker_detects_a_stale_read() {
     let later = cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST);
     later.await.unwrap();
     cluster.wait_for_same_catalog().await;
-    cluster.servers[alone].kill();
+    cluster.servers[isolated].kill();
     record(&cluster.servers[leader], Operation::Register(2)).await;
     cluster
         .servers
         .iter_mut()
         .filter(|it| it.is_running())
         .for_each(Server::kill);
-    cluster.servers[alone].start();
-    let address = SocketAddr::from((cluster.servers[alone].ip, 8500)).to_string();
+    cluster.servers[isolated].start();
+    let address = SocketAddr::from((cluster.servers[isolated].ip, 8500)).to_string();
     let http = HttpClient::new(address.parse().unwrap(), None, LONG_TIMEOUT);
     let number = stale.record_call(Operation::Read, 1);
     wait_until(async || {
@@ -361,8 +361,8 @@ fn history<const N: usize>(operations: [(Operation, OperationOutcome, u32, u32);
     let history = History::default();
     let mut numbers = [0; N];
     for instant in 0..20 {
-        for (index, (operation, outcome, begin, end)) in operations.iter().enumerate() {
-            if *begin == instant {
+        for (index, (operation, outcome, start, end)) in operations.iter().enumerate() {
+            if *start == instant {
                 numbers[index] = history.record_call(*operation, index);
             }
             if *end == instant {
@@ -401,7 +401,7 @@ fn linearizable_histories_are_accepted() {
 fn non_linearizable_histories_are_rejected() {
     use {Operation::*, OperationOutcome::*};
     let lost = history([(Register(1), Done, 0, 1), (Read, Saw(None), 2, 3)]);
-    let back = history([
+    let regressed = history([
         (Register(1), Done, 0, 1),
         (Register(2), Done, 2, 9),
         (Read, Saw(Some(2)), 3, 4),
@@ -414,7 +414,7 @@ fn non_linearizable_histories_are_rejected() {
         (Deregister, Done, 3, 4),
         (Read, Saw(Some(1)), 5, 6),
     ]);
-    for invalid in [lost, back, rejected, twice] {
+    for invalid in [lost, regressed, rejected, twice] {
         invalid.check(true).unwrap_err();
     }
 }

@@ -20,56 +20,62 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
     let mut client = cluster.client("c", 9);
     let follower = &cluster.servers[(cluster.wait_for_leader().await + 1) % 3];
     for agent in [follower, &client] {
-        let (name, at) = (&agent.name, http_address(agent));
+        let (name, address) = (&agent.name, http_address(agent));
         let checks = format!("/v1/health/node/{name}");
-        wait_until(async || agent.get(&checks).await.is_ok_and(|it| it[0].is_object())).await;
-        let id = create_session(at, json!({"TTL": "1h", "LockDelay": "1m"})).await;
-        let renewed = send(at, &format!("PUT session/renew/{id}"), "")
+        wait_until(async || {
+            agent
+                .get(&checks)
+                .await
+                .is_ok_and(|value| value[0].is_object())
+        })
+        .await;
+        let id = create_session(address, json!({"TTL": "1h", "LockDelay": "1m"})).await;
+        let renewed = send(address, &format!("PUT session/renew/{id}"), "")
             .await
             .json();
         assert_eq!(renewed[0]["Node"], *name);
         wait_until(async || {
-            send(at, "GET session/list", "").await.json()[0]["ExpiresIn"].is_string()
+            send(address, "GET session/list", "").await.json()[0]["ExpiresIn"].is_string()
         })
         .await;
 
-        let results = transact(at, &[kv_op("set", name), kv_op("get", name)])
+        let results = transact(address, &[kv_op("set", name), kv_op("get", name)])
             .await
             .json();
         assert_eq!(results["Results"][1]["KV"]["Value"], "dg==");
-        assert_eq!(transact(at, &[kv_op("cas", name)]).await.status, 409);
+        assert_eq!(transact(address, &[kv_op("cas", name)]).await.status, 409);
         assert_eq!(
-            transact(at, &[kv_op("get", name)]).await.json()["KnownLeader"],
+            transact(address, &[kv_op("get", name)]).await.json()["KnownLeader"],
             true
         );
         assert_eq!(
-            status_and_text(at, &format!("GET kv/{name}?raw"), "").await,
+            status_and_text(address, &format!("GET kv/{name}?raw"), "").await,
             "200 v"
         );
         assert_eq!(
-            status_and_text(at, &format!("GET kv/{name}?keys"), "").await,
+            status_and_text(address, &format!("GET kv/{name}?keys"), "").await,
             format!(r#"200 ["{name}"]"#)
         );
 
-        assert!(try_acquire(at, name, &id).await);
-        send(at, &format!("PUT session/destroy/{id}"), "").await;
+        assert!(try_acquire(address, name, &id).await);
+        send(address, &format!("PUT session/destroy/{id}"), "").await;
         assert_eq!(
-            send(at, &format!("PUT session/renew/{id}"), "")
+            send(address, &format!("PUT session/renew/{id}"), "")
                 .await
                 .status,
             404
         );
-        let gone = status_and_text(at, &format!("PUT kv/{name}?acquire={id}"), "").await;
+        let rejected = status_and_text(address, &format!("PUT kv/{name}?acquire={id}"), "").await;
         assert!(
-            gone.starts_with("500 ") && gone.contains("invalid session"),
-            "{gone}"
+            rejected.starts_with("500 ") && rejected.contains("invalid session"),
+            "{rejected}"
         );
         let next = format!(
             "PUT kv/{name}?acquire={}",
-            create_session(at, json!({})).await
+            create_session(address, json!({})).await
         );
         wait_until(async || {
-            send(at, &next, "")
+            send(address, &next, "")
                 .await
                 .header("X-Herald-Lock-Delay")
                 .is_some()
@@ -77,7 +83,7 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
         .await;
         if agent.name == follower.name {
             let session = &next[next.len() - 36..];
-            send(at, &format!("PUT session/destroy/{session}"), "").await;
+            send(address, &format!("PUT session/destroy/{session}"), "").await;
         }
     }
     // The last session is invalidated when its agent dies.
@@ -100,40 +106,46 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     let leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
     wait_until(async || follower.register("x", [10, 0, 0, 1].into()).await.is_ok()).await;
-    let at = http_address(follower);
+    let address = http_address(follower);
     let create = async |ttl| {
         create_session(
-            at,
+            address,
             json!({"Node": "node-x", "Checks": [], "TTL": ttl, "LockDelay": "4s"}),
         )
         .await
     };
     let (holder, next) = (create("").await, create("").await);
-    assert!(try_acquire(at, "k", &holder).await);
-    send(at, &format!("PUT session/destroy/{holder}"), "").await;
+    assert!(try_acquire(address, "k", &holder).await);
+    send(address, &format!("PUT session/destroy/{holder}"), "").await;
     let info = format!("/v1/session/info/{}", create("2s").await);
     // Let half a second of both timers elapse under the old leader.
-    send(at, "GET kv/none?index=1&wait=500ms", "").await;
+    send(address, "GET kv/none?index=1&wait=500ms", "").await;
 
     cluster.servers[leader].kill();
     let killed = clock::now();
     cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
     let expires = async {
-        wait_until(async || follower.get(&info).await.is_ok_and(|it| it == json!([]))).await;
+        wait_until(async || {
+            follower
+                .get(&info)
+                .await
+                .is_ok_and(|value| value == json!([]))
+        })
+        .await;
         clock::now() - killed
     };
-    let is_free = async {
+    let lock_freed = async {
         let path = format!("/v1/kv/k?acquire={next}");
         let http = follower.http();
         wait_until(async || {
             http.put(&path, &json!(1))
                 .await
-                .is_ok_and(|it| it.text() == "true")
+                .is_ok_and(|value| value.text() == "true")
         })
         .await;
         clock::now() - killed
     };
-    let times = tokio::join!(expires, is_free);
+    let times = tokio::join!(expires, lock_freed);
     assert!(times.0.min(times.1) >= Duration::from_secs(4), "{times:?}");
 }

@@ -85,9 +85,9 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     for offset in 0..3 {
         cluster.servers[(leader + offset) % 5].kill();
     }
-    let left = running(&cluster);
+    let survivors = running(&cluster);
     wait_until(async || {
-        for index in &left {
+        for index in &survivors {
             if !cluster.servers[*index].leader().await.is_empty() {
                 return false;
             }
@@ -95,7 +95,12 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
         true
     })
     .await;
-    let acknowledged = async || left.iter().map(|it| load.acknowledged_by(*it)).sum::<u64>();
+    let acknowledged = async || {
+        survivors
+            .iter()
+            .map(|it| load.acknowledged_by(*it))
+            .sum::<u64>()
+    };
     let before = acknowledged().await;
     // Concurrently, since each server holds a write for `rpc_hold_timeout`.
     join_all(cluster.running().map(async |server| {
@@ -139,24 +144,24 @@ async fn server_behind_the_compacted_log_receives_a_snapshot() {
     let load = Load::start(&cluster).await;
     cluster.servers[leader].register("gone", WEB).await.unwrap();
     cluster.wait_for_addresses("gone", &[WEB]).await;
-    let away = (leader + 1) % 3;
-    let (last, _) = cluster.servers[away].digest().await.unwrap();
-    cluster.servers[away].kill();
+    let lagging = (leader + 1) % 3;
+    let (last_applied, _) = cluster.servers[lagging].digest().await.unwrap();
+    cluster.servers[lagging].kill();
     let node = json!({"Node": "node-gone"});
     let deregistered = cluster.servers[leader].put("/v1/catalog/deregister", &node);
     deregistered.await.unwrap();
     // Wait for two more snapshots, so that the log starts after the absent server's last entry.
     wait_until(async || {
         let mut running = cluster.running();
-        running.all(|server| newest_snapshot(server).is_some_and(|at| at > last + 60))
+        running.all(|server| newest_snapshot(server).is_some_and(|index| index > last_applied + 60))
     })
     .await;
-    cluster.servers[away].start();
+    cluster.servers[lagging].start();
     cluster.wait_for_leader().await;
     cluster.wait_for_addresses("gone", &[]).await;
     load.wait_for_progress(&[0, 1, 2]).await;
     let received = r#"herald_raft_requests_received_total{kind="snapshot"}"#;
-    let received = cluster.servers[away].metric(received).await;
+    let received = cluster.servers[lagging].metric(received).await;
     assert!(received > Some(0), "{received:?}");
     load.finish(&cluster).await;
 }

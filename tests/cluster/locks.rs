@@ -37,13 +37,13 @@ enum Request {
     Read,
     Renew(usize),
     /// The session is destroyed, or expires.
-    End(usize),
+    Invalidate(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Done,
-    Refused,
+    Rejected,
     NoSession,
     Saw(Key),
 }
@@ -70,11 +70,11 @@ impl Specification for Lock {
         (None, 0)
     }
 
-    fn apply(call: &Call, &(key, ended): &Self::State) -> (bool, Self::State) {
+    fn apply(call: &Call, &(key, invalidated): &Self::State) -> (bool, Self::State) {
         let holder = key.and_then(|(_, holder)| holder);
-        let (answer, key) = match call.request {
+        let (outcome, key) = match call.request {
             Request::Acquire(session, _) | Request::Renew(session)
-                if ended & (1 << session) != 0 =>
+                if invalidated & (1 << session) != 0 =>
             {
                 (Outcome::NoSession, key)
             }
@@ -84,25 +84,25 @@ impl Specification for Lock {
             Request::Release(session, value) if holder == Some(session) => {
                 (Outcome::Done, Some((value, None)))
             }
-            Request::Acquire(..) | Request::Release(..) => (Outcome::Refused, key),
+            Request::Acquire(..) | Request::Release(..) => (Outcome::Rejected, key),
             Request::Write(value) => (Outcome::Done, Some((value, holder))),
             Request::Read => (Outcome::Saw(key), key),
             // Odd sessions delete their keys.
-            Request::End(session) if holder == Some(session) => (
+            Request::Invalidate(session) if holder == Some(session) => (
                 Outcome::Done,
                 key.filter(|_| session % 2 == 0)
                     .map(|(value, _)| (value, None)),
             ),
-            Request::Renew(_) | Request::End(_) => (Outcome::Done, key),
+            Request::Renew(_) | Request::Invalidate(_) => (Outcome::Done, key),
         };
-        let ends = if let Request::End(session) = call.request {
+        let invalidated_bit = if let Request::Invalidate(session) = call.request {
             1 << session
         } else {
             0
         };
         (
-            call.outcome.is_none_or(|(seen, _)| seen == answer),
-            (key, ended | ends),
+            call.outcome.is_none_or(|(observed, _)| observed == outcome),
+            (key, invalidated | invalidated_bit),
         )
     }
 }
@@ -134,16 +134,16 @@ impl Round {
             .iter()
             .enumerate()
             .map(|(session, (_, renewed))| Call {
-                request: Request::End(session),
+                request: Request::Invalidate(session),
                 sent: *renewed + 2 * TTL,
                 outcome: None,
             });
         let mut actions = Vec::new();
         for (number, call) in self.calls.iter().copied().chain(expiries).enumerate() {
-            let answered = call.outcome.map(|(_, time)| time);
+            let completed_at = call.outcome.map(|(_, time)| time);
             actions.push(((false, Some(call.sent)), (number, Action::Call(call))));
             actions.push((
-                (answered.is_none(), answered),
+                (completed_at.is_none(), completed_at),
                 (number, Action::Response(call)),
             ));
         }
@@ -177,7 +177,7 @@ impl Locks {
         mut random: StdRng,
         keep_running: impl Fn() -> bool,
     ) {
-        let mut own = None;
+        let mut current_session = None;
         while keep_running() {
             tokio::time::sleep(Duration::from_millis(random.random_range(0..50))).await;
             let address = format!("{}:8500", ips[random.random_range(0..ips.len())]);
@@ -185,8 +185,10 @@ impl Locks {
             let http = HttpClient::new(address.parse().unwrap(), None, timeout);
             let round = self.current();
             let number = round.borrow().number;
-            let Some((_, session)) = own.filter(|(of, _)| *of == number) else {
-                own = create(&http, &round, random.random())
+            let Some((_, session)) =
+                current_session.filter(|(round_number, _)| *round_number == number)
+            else {
+                current_session = create(&http, &round, random.random())
                     .await
                     .map(|session| (number, session));
                 continue;
@@ -199,7 +201,7 @@ impl Locks {
                 18..22 => Request::Write(value),
                 22..32 => Request::Read,
                 32..38 => Request::Renew(session),
-                38 => Request::End(session),
+                38 => Request::Invalidate(session),
                 _ => {
                     // Long enough for the session to expire.
                     tokio::time::sleep(TTL * 5 / 2).await;
@@ -207,23 +209,25 @@ impl Locks {
                 }
             };
             if execute(&http, &round, request).await == Some(Outcome::NoSession) {
-                own = None;
+                current_session = None;
             }
         }
     }
 
     /// Returns whether one acquisition has succeeded and another has failed.
     pub(super) fn has_seen_contention(&self) -> bool {
-        [Outcome::Done, Outcome::Refused].into_iter().all(|wanted| {
-            let is_match = |call: &Call| {
-                matches!(call.request, Request::Acquire(..))
-                    && call.outcome.is_some_and(|(answer, _)| answer == wanted)
-            };
-            let rounds = self.0.borrow();
-            rounds
-                .iter()
-                .any(|it| it.borrow().calls.iter().any(is_match))
-        })
+        [Outcome::Done, Outcome::Rejected]
+            .into_iter()
+            .all(|expected| {
+                let is_match = |call: &Call| {
+                    matches!(call.request, Request::Acquire(..))
+                        && call.outcome.is_some_and(|(outcome, _)| outcome == expected)
+                };
+                let rounds = self.0.borrow();
+                rounds
+                    .iter()
+                    .any(|it| it.borrow().calls.iter().any(is_match))
+            })
     }
 
     /// Reads each key once more, and asserts that every history is linearizable.
@@ -237,12 +241,15 @@ impl Locks {
             let round = round.take();
             assert!(round.is_linearizable(), "not linearizable: {round:#?}");
             for call in round.calls {
-                let word = |text: String| text.split('(').next().unwrap().to_owned();
-                let answer = call
-                    .outcome
-                    .map_or("Unknown".to_owned(), |it| word(format!("{:?}", it.0)));
+                let variant_name = |text: String| text.split('(').next().unwrap().to_owned();
+                let outcome = call.outcome.map_or("Unknown".to_owned(), |it| {
+                    variant_name(format!("{:?}", it.0))
+                });
                 *counts
-                    .entry(format!("{} {answer}", word(format!("{:?}", call.request))))
+                    .entry(format!(
+                        "{} {outcome}",
+                        variant_name(format!("{:?}", call.request))
+                    ))
                     .or_default() += 1;
             }
         }
@@ -258,8 +265,8 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
     let body =
         json!({"Node": NODE, "Checks": [], "TTL": ttl, "LockDelay": 0, "Behavior": behavior});
     let sent = clock::now();
-    let answer = http.put("/v1/session/create", &body).await.ok()?;
-    let id = serde_json::from_slice::<Value>(&answer.body).unwrap()["ID"].take();
+    let outcome = http.put("/v1/session/create", &body).await.ok()?;
+    let id = serde_json::from_slice::<Value>(&outcome.body).unwrap()["ID"].take();
     let sessions = &mut round.borrow_mut().sessions;
     if (sessions.len() % 2 == 1) != deletes {
         // Skip a number with a placeholder session that expires after the test.
@@ -283,7 +290,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
         Request::Write(value) => (Method::PUT, key, value),
         Request::Read => (Method::GET, key + "?consistent", 0),
         Request::Renew(session) => (Method::PUT, format!("/v1/session/renew/{}", id(session)), 0),
-        Request::End(session) => (
+        Request::Invalidate(session) => (
             Method::PUT,
             format!("/v1/session/destroy/{}", id(session)),
             0,
@@ -292,7 +299,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
     let sent = clock::now();
     let reply = http.send(method, &path, value.to_string().into()).await;
     let round = &mut *round.borrow_mut();
-    let answer = match (request, reply.map(|it| (it.status.as_u16(), it.text()))) {
+    let outcome = match (request, reply.map(|it| (it.status.as_u16(), it.text()))) {
         (Request::Read, Ok((404, _))) => Some(Outcome::Saw(None)),
         (Request::Read, Ok((200, text))) => Some(parse_read(&text, round)),
         (Request::Renew(session), Ok((200, _))) => {
@@ -307,7 +314,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
                     || round
                         .calls
                         .iter()
-                        .any(|it| it.request == Request::End(session))
+                        .any(|it| it.request == Request::Invalidate(session))
             );
             return Some(Outcome::NoSession);
         }
@@ -315,7 +322,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
             return None;
         }
         (_, Ok((200, text))) if text == "true" => Some(Outcome::Done),
-        (_, Ok((200, _))) => Some(Outcome::Refused),
+        (_, Ok((200, _))) => Some(Outcome::Rejected),
         (_, Ok((500, text))) if text.starts_with("invalid session") => Some(Outcome::NoSession),
         (_, Ok((500, text))) if text == "No cluster leader" => return None,
         (_, Ok((500, _)) | Err(_)) => None,
@@ -324,9 +331,9 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
     round.calls.push(Call {
         request,
         sent,
-        outcome: answer.map(|answer| (answer, clock::now())),
+        outcome: outcome.map(|outcome| (outcome, clock::now())),
     });
-    answer
+    outcome
 }
 
 fn parse_read(text: &str, round: &Round) -> Outcome {
@@ -340,10 +347,10 @@ fn parse_read(text: &str, round: &Round) -> Outcome {
 #[test]
 fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
     use {Outcome::*, Request::*};
-    let has_order = |calls: &[(Request, Outcome, u64)]| {
-        let begin = clock::now();
+    let is_linearizable = |calls: &[(Request, Outcome, u64)]| {
+        let start = clock::now();
         let call = |&(request, outcome, milliseconds)| {
-            let sent = begin + Duration::from_millis(milliseconds);
+            let sent = start + Duration::from_millis(milliseconds);
             let outcome = Some((outcome, sent + Duration::from_micros(1)));
             Call {
                 request,
@@ -352,16 +359,19 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
             }
         };
         let round = Round {
-            sessions: vec![(String::new(), begin); 2],
+            sessions: vec![(String::new(), start); 2],
             calls: calls.iter().map(call).collect(),
             ..Round::default()
         };
         round.is_linearizable()
     };
     let first = (Acquire(0, 1), Done, 1);
-    assert!(has_order(&[first, (Acquire(1, 2), Refused, 2)]));
-    assert!(has_order(&[first, (Acquire(1, 2), Done, 1_001)]));
-    assert!(!has_order(&[first, (Acquire(1, 2), Done, 999)]));
-    assert!(!has_order(&[first, (Read, Saw(None), 2)]));
-    assert!(!has_order(&[first, (Read, Saw(Some((7, Some(0)))), 2)]));
+    assert!(is_linearizable(&[first, (Acquire(1, 2), Rejected, 2)]));
+    assert!(is_linearizable(&[first, (Acquire(1, 2), Done, 1_001)]));
+    assert!(!is_linearizable(&[first, (Acquire(1, 2), Done, 999)]));
+    assert!(!is_linearizable(&[first, (Read, Saw(None), 2)]));
+    assert!(!is_linearizable(&[
+        first,
+        (Read, Saw(Some((7, Some(0)))), 2)
+    ]));
 }

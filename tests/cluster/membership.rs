@@ -43,8 +43,8 @@ async fn rebuilt_server_replaces_its_old_identity() {
     // The same name and address, with an empty disk.
     cluster.add(3, &["-bootstrap-expect=3"]);
     wait_until(async || {
-        let now = id_of(&cluster.servers[0], "s3").await;
-        now.is_some() && now != old
+        let current_id = id_of(&cluster.servers[0], "s3").await;
+        current_id.is_some() && current_id != old
     })
     .await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -138,10 +138,16 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     }
     // The third one is lost.
     cluster.servers.pop();
-    let kept = recover(&cluster.servers[0], &[&first]);
-    assert!(kept.contains("s1 will continue alone"), "{kept}");
-    let enters = recover(&cluster.servers[1], &[&first]);
-    assert!(enters.contains("will join the cluster of"), "{enters}");
+    let survivor_output = recover(&cluster.servers[0], &[&first]);
+    assert!(
+        survivor_output.contains("s1 will continue alone"),
+        "{survivor_output}"
+    );
+    let joiner_output = recover(&cluster.servers[1], &[&first]);
+    assert!(
+        joiner_output.contains("will join the cluster of"),
+        "{joiner_output}"
+    );
     for server in &mut cluster.servers {
         server.start();
     }
@@ -228,7 +234,7 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
     let mut cluster = TestCluster::start_with(3, &[flags]).await;
     let load = Load::start(&cluster).await;
     let mut targets = vec![0, 1, 2];
-    for left in ["two", "one"] {
+    for service in ["two", "one"] {
         let leader = cluster.wait_for_leader().await;
         let mut server = cluster.servers.remove(leader);
         targets.remove(leader);
@@ -238,8 +244,8 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
         let names: Vec<_> = cluster.servers.iter().map(|it| &*it.name).collect();
         cluster.wait_for_voters(&names).await;
         cluster.wait_for_leader().await;
-        cluster.servers[0].register(left, WEB).await.unwrap();
-        cluster.wait_for_addresses(left, &[WEB]).await;
+        cluster.servers[0].register(service, WEB).await.unwrap();
+        cluster.wait_for_addresses(service, &[WEB]).await;
         load.wait_for_progress(&targets).await;
     }
     load.finish(&cluster).await;
@@ -251,10 +257,10 @@ async fn leaving_learner_does_not_log_a_missing_leader() {
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.add(2, &[]);
     cluster.wait_for_addresses("web", &[WEB]).await;
-    let mut spare = cluster.servers.remove(1);
-    spare.put("/v1/agent/leave", &Value::Null).await.unwrap();
-    spare.wait_for_exit().await;
-    let log = spare.log();
+    let mut learner = cluster.servers.remove(1);
+    learner.put("/v1/agent/leave", &Value::Null).await.unwrap();
+    learner.wait_for_exit().await;
+    let log = learner.log();
     assert!(!log.contains("no leader in term"), "{log}");
 }
 

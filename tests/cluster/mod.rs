@@ -38,10 +38,10 @@ struct Member {
     wan: Option<gossip::Node>,
 }
 
-/// Starts a pool member `name` on 127.0.77.`last`.
-fn pool(name: &str, last: u8, keyring: Option<&Keyring>) -> gossip::Node {
-    let mut setup = gossip::setup(name, last);
-    setup.config.bind = SocketAddr::from(([127, 0, 77, last], 0));
+/// Starts a pool member `name` on 127.0.77.`host`.
+fn pool(name: &str, host: u8, keyring: Option<&Keyring>) -> gossip::Node {
+    let mut setup = gossip::setup(name, host);
+    setup.config.bind = SocketAddr::from(([127, 0, 77, host], 0));
     setup.config.own.address = setup.config.bind;
     setup.config.keyring = keyring.cloned();
     if keyring.is_some() {
@@ -53,14 +53,14 @@ fn pool(name: &str, last: u8, keyring: Option<&Keyring>) -> gossip::Node {
 
 impl Member {
     /// Starts a client agent, which is in the LAN pool only.
-    async fn client(name: &str, last: u8) -> Self {
-        Self::from_pools(pool(name, last, None), None).await
+    async fn client(name: &str, host: u8) -> Self {
+        Self::from_pools(pool(name, host, None), None).await
     }
 
     /// Starts a server, which is in both pools.
-    async fn server(name: &str, last: u8, keyring: Option<&Keyring>) -> Self {
-        let wan = pool(&format!("{name}.dc1"), last, keyring);
-        Self::from_pools(pool(name, last, keyring), Some(wan)).await
+    async fn server(name: &str, host: u8, keyring: Option<&Keyring>) -> Self {
+        let wan = pool(&format!("{name}.dc1"), host, keyring);
+        Self::from_pools(pool(name, host, keyring), Some(wan)).await
     }
 
     async fn from_pools(lan: gossip::Node, wan: Option<gossip::Node>) -> Self {
@@ -178,26 +178,26 @@ async fn force_leave_removes_failed_server_from_wan_pool_by_full_name() {
 
 #[tokio::test]
 async fn datacenter_is_listed_until_its_servers_have_left() {
-    let server = |datacenter: &str, last| {
-        let mut setup = gossip::setup(&format!("n1.{datacenter}"), last);
+    let server = |datacenter: &str, host| {
+        let mut setup = gossip::setup(&format!("n1.{datacenter}"), host);
         setup.config.own.tags = gossip::tags(&[("role", "consul"), ("dc", datacenter)]);
         setup.start()
     };
-    let (own, other) = (server("dc1", 41), server("dc2", 42));
-    let member = Member::from_pools(pool("n1", 43, None), Some(own)).await;
-    let known = async || member.get("/v1/catalog/datacenters").await.json();
-    assert_eq!(known().await, json!(["dc1"]));
+    let (local, other) = (server("dc1", 41), server("dc2", 42));
+    let member = Member::from_pools(pool("n1", 43, None), Some(local)).await;
+    let datacenters = async || member.get("/v1/catalog/datacenters").await.json();
+    assert_eq!(datacenters().await, json!(["dc1"]));
     let path = format!("/v1/agent/join/{}?wan=1", other.address());
     assert_eq!(member.put(&path, "").await.status, 200);
-    eventually(async || known().await == json!(["dc1", "dc2"])).await;
+    eventually(async || datacenters().await == json!(["dc1", "dc2"])).await;
     other.kill().await;
     let wan = member.wan.as_ref().unwrap();
     wan.wait_for_status("n1.dc2", MemberStatus::Failed).await;
-    assert_eq!(known().await, json!(["dc1", "dc2"]));
+    assert_eq!(datacenters().await, json!(["dc1", "dc2"]));
     let left = member.put("/v1/agent/force-leave/n1.dc2", "").await;
     assert_eq!(left.status, 500);
     wan.pool.force_leave("n1.dc2", false).await.unwrap();
-    eventually(async || known().await == json!(["dc1"])).await;
+    eventually(async || datacenters().await == json!(["dc1"])).await;
     member.kill().await;
 }
 
@@ -278,10 +278,10 @@ fn key_body(byte: u8) -> String {
 
 #[tokio::test]
 async fn keys_are_rotated_on_both_pools_through_the_api() {
-    let ring = Keyring::new(Key::new(&[b'a'; 16]).unwrap());
+    let keyring = Keyring::new(Key::new(&[b'a'; 16]).unwrap());
     let (first, second) = (
-        Member::server("n1", 51, Some(&ring)).await,
-        Member::server("n2", 52, Some(&ring)).await,
+        Member::server("n1", 51, Some(&keyring)).await,
+        Member::server("n2", 52, Some(&keyring)).await,
     );
     second.join(&first).await;
     first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
@@ -290,7 +290,7 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
         let reply = request(first.api.address, method, path, &[], &key_body(byte)).await;
         (reply.status, reply.text())
     };
-    let done = (200, String::new());
+    let success = (200, String::new());
     let missing = change("PUT", b'b').await;
     let text = "5 errors occurred:\n\
                 \t* WAN error: 1/1 nodes reported failure\n\
@@ -299,8 +299,8 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
                 \t* n1: requested key is not in the keyring\n\
                 \t* n2: requested key is not in the keyring\n\n";
     assert_eq!(missing, (500, text.to_owned()));
-    assert_eq!(change("POST", b'b').await, done);
-    assert_eq!(change("PUT", b'b').await, done);
+    assert_eq!(change("POST", b'b').await, success);
+    assert_eq!(change("PUT", b'b').await, success);
     let (old, new) = (BASE64.encode(&[b'a'; 16]), BASE64.encode(&[b'b'; 16]));
     let listed = first.get(&format!("{path}?relay-factor=1")).await.json();
     assert_eq!(
@@ -312,7 +312,7 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
              "Keys": {&old: 2, &new: 2}, "PrimaryKeys": {&new: 2}},
         ])
     );
-    assert_eq!(change("DELETE", b'a').await, done);
+    assert_eq!(change("DELETE", b'a').await, success);
     let local = second.get(&format!("{path}?local-only=true")).await.json();
     assert_eq!(local.as_array().unwrap().len(), 1);
     assert_eq!(
@@ -342,7 +342,7 @@ async fn keyring_operations_fail_without_encryption_and_on_clients() {
                  \t* n1: Keyring is empty (encryption not enabled)\n\n";
     let reply = server.get("/v1/operator/keyring").await;
     assert_eq!((reply.status, reply.text().as_str()), (500, empty));
-    let none = empty.replace("Keyring is empty", "No keyring to modify");
+    let no_keyring = empty.replace("Keyring is empty", "No keyring to modify");
     let address = server.api.address;
     let reply = request(
         address,
@@ -352,7 +352,7 @@ async fn keyring_operations_fail_without_encryption_and_on_clients() {
         &key_body(b'a'),
     )
     .await;
-    assert_eq!((reply.status, reply.text()), (500, none));
+    assert_eq!((reply.status, reply.text()), (500, no_keyring));
     let reply = client.get("/v1/operator/keyring").await;
     let text = "keyring operations must run against a server node";
     assert_eq!((reply.status, reply.text().as_str()), (500, text));

@@ -18,7 +18,7 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 /// Returns the indexes of all other servers.
 fn others(cluster: &TestCluster, index: usize) -> Vec<usize> {
     (0..cluster.servers.len())
-        .filter(|it| *it != index)
+        .filter(|item| *item != index)
         .collect()
 }
 
@@ -42,13 +42,13 @@ async fn term(cluster: &TestCluster, index: usize) -> u64 {
     term.expect("servers export their term")
 }
 
-/// Asserts that the server at `cut` accepts no writes while the others do.
-async fn assert_only_others_progress(cluster: &TestCluster, load: &Load, cut: usize) {
-    wait_until(async || cluster.servers[cut].leader().await.is_empty()).await;
-    let before = load.acknowledged_by(cut);
-    load.wait_for_progress(&others(cluster, cut)).await;
+/// Asserts that the server at `partitioned` accepts no writes while the others do.
+async fn assert_only_others_progress(cluster: &TestCluster, load: &Load, partitioned: usize) {
+    wait_until(async || cluster.servers[partitioned].leader().await.is_empty()).await;
+    let before = load.acknowledged_by(partitioned);
+    load.wait_for_progress(&others(cluster, partitioned)).await;
     assert_eq!(
-        load.acknowledged_by(cut),
+        load.acknowledged_by(partitioned),
         before,
         "a partitioned server must not acknowledge writes"
     );
@@ -65,8 +65,8 @@ async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
     network.partition(old, Partition::Full);
     wait_for_new_leader(&cluster, old).await;
     assert_only_others_progress(&cluster, &load, old).await;
-    let alone = &cluster.servers[old];
-    wait_until(async || alone.extended_errors("steady").await == [STALE]).await;
+    let isolated = &cluster.servers[old];
+    wait_until(async || isolated.extended_errors("steady").await == [STALE]).await;
     for index in others(&cluster, old) {
         let errors = cluster.servers[index].extended_errors("steady").await;
         assert_eq!(errors, [] as [u16; 0]);
@@ -74,7 +74,7 @@ async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
     network.heal(old);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    wait_until(async || alone.extended_errors("steady").await.is_empty()).await;
+    wait_until(async || isolated.extended_errors("steady").await.is_empty()).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     load.finish(&cluster).await;
 }
@@ -91,13 +91,13 @@ async fn leader_that_can_send_but_not_receive_is_replaced() {
     wait_for_new_leader(&cluster, old).await;
     assert_only_others_progress(&cluster, &load, old).await;
     let index = others(&cluster, old)[0];
-    let settled = term(&cluster, index).await;
+    let settled_term = term(&cluster, index).await;
     load.wait_for_progress(&others(&cluster, old)).await;
     network.heal(old);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     assert!(
-        term(&cluster, index).await <= settled + 2,
+        term(&cluster, index).await <= settled_term + 2,
         "elections have stopped"
     );
     load.finish(&cluster).await;
@@ -114,16 +114,21 @@ async fn leader_partitioned_only_from_gossip_fails_no_node() {
     cluster.wait_for_addresses("consul", &all).await;
     let leader = cluster.wait_for_leader().await;
     network.partition(leader, Partition::Gossip);
-    let cut = &cluster.servers[leader];
+    let partitioned = &cluster.servers[leader];
     let statuses = async |status: u8| {
-        let members = cut.get("/v1/agent/members").await.unwrap();
+        let members = partitioned.get("/v1/agent/members").await.unwrap();
         let members = members.as_array().unwrap().iter();
         members.filter(|member| member["Status"] == status).count()
     };
     wait_until(async || statuses(4).await == 2).await;
-    wait_until(async || cut.log().contains("hears no member of the LAN pool")).await;
+    wait_until(async || {
+        partitioned
+            .log()
+            .contains("hears no member of the LAN pool")
+    })
+    .await;
     // It is still the leader, and its writes have not removed the others from DNS.
-    cut.register("later", WEB).await.unwrap();
+    partitioned.register("later", WEB).await.unwrap();
     cluster.wait_for_addresses("later", &[WEB]).await;
     let assert_all_in_dns = async || {
         for server in &cluster.servers {
@@ -149,19 +154,22 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
     let leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     let before = term(&cluster, leader).await;
-    let deaf = others(&cluster, leader)[0];
-    network.partition(deaf, Partition::Inbound);
-    assert_only_others_progress(&cluster, &load, deaf).await;
-    let old = &cluster.servers[deaf];
+    let follower = others(&cluster, leader)[0];
+    network.partition(follower, Partition::Inbound);
+    assert_only_others_progress(&cluster, &load, follower).await;
+    let old = &cluster.servers[follower];
     wait_until(async || old.extended_errors("steady").await == [STALE]).await;
     // By now its election timeout has fired several times.
-    load.wait_for_progress(&others(&cluster, deaf)).await;
-    for index in others(&cluster, deaf) {
-        let known = cluster.servers[index].leader().await;
-        assert_eq!(known, format!("{}:8300", cluster.servers[leader].ip));
+    load.wait_for_progress(&others(&cluster, follower)).await;
+    for index in others(&cluster, follower) {
+        let reported_leader = cluster.servers[index].leader().await;
+        assert_eq!(
+            reported_leader,
+            format!("{}:8300", cluster.servers[leader].ip)
+        );
     }
     assert!(term(&cluster, leader).await <= before + 1);
-    network.heal(deaf);
+    network.heal(follower);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     assert!(term(&cluster, leader).await <= before + 1);
@@ -179,7 +187,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         client
             .try_addresses("consul")
             .await
-            .is_some_and(|it| it.len() == 3)
+            .is_some_and(|item| item.len() == 3)
     })
     .await;
     let leader = cluster.wait_for_leader().await;
@@ -187,16 +195,16 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
     wait_until(async || register("early").await).await;
     cluster.wait_for_addresses("early", &[WEB]).await;
     // One server misses the next write, and is the only one to survive.
-    let left = others(&cluster, leader)[0];
-    network.partition(left, Partition::Full);
+    let survivor = others(&cluster, leader)[0];
+    network.partition(survivor, Partition::Full);
     wait_until(async || register("late").await).await;
-    wait_until(async || cluster.servers[left].leader().await.is_empty()).await;
-    for index in others(&cluster, left) {
+    wait_until(async || cluster.servers[survivor].leader().await.is_empty()).await;
+    for index in others(&cluster, survivor) {
         cluster.servers[index].kill();
         // Otherwise their kernels would still deliver what the killed processes had sent.
         network.partition(index, Partition::Full);
     }
-    network.heal(left);
+    network.heal(survivor);
     // The surviving server serves a name that the client has not cached.
     wait_until(async || is_web("early").await).await;
     for _ in 0..5 {
@@ -204,7 +212,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         assert_eq!(answer.code(), ResponseCode::ServFail);
         assert_eq!(client.extended_errors("late").await, [NOT_READY]);
     }
-    for index in others(&cluster, left) {
+    for index in others(&cluster, survivor) {
         network.heal(index);
         cluster.servers[index].start();
     }
@@ -231,7 +239,7 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || {
         let members = cluster.servers[returning].get("/v1/agent/members").await;
         let members = members.unwrap().as_array().unwrap().clone();
-        members.iter().filter(|it| it["Status"] == 4).count() == 3
+        members.iter().filter(|item| item["Status"] == 4).count() == 3
     })
     .await;
     // The third server misses a write, and so cannot win the election.
@@ -244,10 +252,10 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     // partitioned.
     let ping = r"printf '\0\201\245SeqNo\1' >/dev/udp/$0/8301";
     let target = cluster.servers[returning].ip.to_string();
-    let mut words: Vec<_> = client.wrapper.iter().map(String::as_str).collect();
-    words.extend(["bash", "-c", ping, &target]);
+    let mut argv: Vec<_> = client.wrapper.iter().map(String::as_str).collect();
+    argv.extend(["bash", "-c", ping, &target]);
     wait_until(async || {
-        run(&words).unwrap();
+        run(&argv).unwrap();
         cluster.servers[third].leader().await == format!("{target}:8300")
     })
     .await;

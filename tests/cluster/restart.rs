@@ -64,11 +64,11 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
         // The first request that the new agent answers already reaches a server.
         let mut first = None;
         wait_until(async || {
-            let answer = client
+            let response = client
                 .http()
                 .send(Method::GET, "/v1/kv/p/.lock", Bytes::new())
                 .await;
-            first = answer.ok();
+            first = response.ok();
             first.is_some()
         })
         .await;

@@ -31,20 +31,22 @@ async fn nodes(agent: &Server, path: &str) -> Vec<String> {
 #[tokio::test]
 async fn dead_agent_leaves_answers_before_gossip_notices_and_returns_immediately() {
     let cluster = TestCluster::with_slow_suspicion().await;
-    let mut one = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
-    let two = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
-    register(&one, "web").await;
-    register(&two, "web").await;
-    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
-    wait_until(async || two.addresses("web").await.len() == 2).await;
+    let mut first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
+    let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
+    register(&first, "web").await;
+    register(&second, "web").await;
+    cluster
+        .wait_for_addresses("web", &[first.ip, second.ip])
+        .await;
+    wait_until(async || second.addresses("web").await.len() == 2).await;
 
     let started = clock::now();
-    one.kill();
-    cluster.wait_for_addresses("web", &[two.ip]).await;
-    wait_until(async || two.addresses("web").await == [two.ip.to_string()]).await;
-    let took = started.elapsed();
-    assert!(took < Duration::from_secs(5), "{took:?}");
-    for agent in cluster.running().chain([&two]) {
+    first.kill();
+    cluster.wait_for_addresses("web", &[second.ip]).await;
+    wait_until(async || second.addresses("web").await == [second.ip.to_string()]).await;
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+    for agent in cluster.running().chain([&second]) {
         assert_eq!(nodes(agent, "/v1/health/service/web?passing").await, ["c2"]);
         // An unfiltered read still lists the node, since it has not been declared dead.
         assert_eq!(nodes(agent, "/v1/health/service/web").await.len(), 2);
@@ -59,29 +61,31 @@ async fn dead_agent_leaves_answers_before_gossip_notices_and_returns_immediately
     assert!(explained.contains("unreachable: "), "{explained}");
     assert_eq!(server.metric(UNREACHABLE_METRIC).await, Some(1));
 
-    one.start();
-    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+    first.start();
+    cluster
+        .wait_for_addresses("web", &[first.ip, second.ip])
+        .await;
     wait_until(async || server.metric(UNREACHABLE_METRIC).await == Some(0)).await;
 }
 
 #[tokio::test]
 async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() {
     let cluster = TestCluster::with_slow_suspicion().await;
-    let mut one = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
-    register(&one, "web").await;
-    cluster.wait_for_addresses("web", &[one.ip]).await;
-    one.kill();
+    let mut first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
+    register(&first, "web").await;
+    cluster.wait_for_addresses("web", &[first.ip]).await;
+    first.kill();
     let server = &cluster.servers[0];
     wait_until(async || {
-        assert_eq!(server.addresses("web").await, [one.ip.to_string()]);
+        assert_eq!(server.addresses("web").await, [first.ip.to_string()]);
         server.metric(UNREACHABLE_METRIC).await == Some(1)
     })
     .await;
     let all = nodes(server, "/v1/health/service/web?passing").await;
     assert_eq!(all, ["c1"]);
-    one.start();
+    first.start();
     wait_until(async || {
-        assert_eq!(server.addresses("web").await, [one.ip.to_string()]);
+        assert_eq!(server.addresses("web").await, [first.ip.to_string()]);
         server.metric(UNREACHABLE_METRIC).await == Some(0)
     })
     .await;
@@ -90,16 +94,20 @@ async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() 
 #[tokio::test]
 async fn frozen_agent_leaves_answers_once_most_servers_cannot_reach_it() {
     let cluster = TestCluster::with_slow_suspicion().await;
-    let one = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
-    let two = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
-    register(&one, "web").await;
-    register(&two, "web").await;
-    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+    let first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
+    let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
+    register(&first, "web").await;
+    register(&second, "web").await;
+    cluster
+        .wait_for_addresses("web", &[first.ip, second.ip])
+        .await;
     // The process is frozen, but its host's kernel still responds where it can.
-    one.signal(Signal::SIGSTOP);
-    cluster.wait_for_addresses("web", &[two.ip]).await;
-    one.signal(Signal::SIGCONT);
-    cluster.wait_for_addresses("web", &[one.ip, two.ip]).await;
+    first.signal(Signal::SIGSTOP);
+    cluster.wait_for_addresses("web", &[second.ip]).await;
+    first.signal(Signal::SIGCONT);
+    cluster
+        .wait_for_addresses("web", &[first.ip, second.ip])
+        .await;
 }
 
 /// Starts three servers, and a client agent with an instance of `web` on each remaining machine.
@@ -127,7 +135,7 @@ async fn sees_all_alive(agent: &Server) -> bool {
         .as_array()
         .unwrap()
         .iter()
-        .all(|it| it["Status"] == 1)
+        .all(|member| member["Status"] == 1)
 }
 
 #[tokio::test]
@@ -184,7 +192,7 @@ async fn lost_rack_with_the_leader_leaves_answers_except_for_services_only_it_ru
 #[ignore = "needs root, ip and nft"]
 async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
     // With only gossip partitioned, the leader could still commit unreachable marks.
-    for cut in [Partition::Full, Partition::Gossip] {
+    for partition in [Partition::Full, Partition::Gossip] {
         let network = Network::new("lonely", 5);
         let cluster = network.cluster_of(3).await;
         let clients = [4, 5].map(|number| network.client(number));
@@ -197,18 +205,18 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
             .wait_for_addresses("web", &addresses(&clients))
             .await;
         let logged = isolated.log().len();
-        network.partition(leader, cut);
+        network.partition(leader, partition);
         // All probe rounds are over once gossip has declared the four others dead.
         wait_until(async || {
-            assert_eq!(isolated.addresses("web").await.len(), 2, "{cut:?}");
+            assert_eq!(isolated.addresses("web").await.len(), 2, "{partition:?}");
             let members = isolated.get("/v1/agent/members").await.unwrap();
             let members = members.as_array().unwrap().iter();
-            members.filter(|it| it["Status"] == 1).count() == 1
+            members.filter(|member| member["Status"] == 1).count() == 1
         })
         .await;
         assert!(
             !isolated.log()[logged..].contains("is marked unreachable"),
-            "{cut:?}"
+            "{partition:?}"
         );
     }
 }

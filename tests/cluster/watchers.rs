@@ -92,7 +92,7 @@ impl Watchers {
             let mut index = 0;
             while last.get().is_none_or(|last| index < last) {
                 let sent = clock::now();
-                let answer = read(ip, mode, index).await;
+                let result = read(ip, mode, index).await;
                 let ended = clock::now();
                 self.queries.borrow_mut().push(Query {
                     ip,
@@ -100,7 +100,7 @@ impl Watchers {
                     sent,
                     ended,
                 });
-                match answer {
+                match result {
                     Ok(newer) => index = newer,
                     Err(_) => sleep(INTERVAL).await,
                 }
@@ -145,11 +145,11 @@ fn with_fault<T>(
     });
     async move {
         let early = tokio::select! {
-            answers = &mut queries => Some(answers),
+            results = &mut queries => Some(results),
             () = inject => None,
         };
         match early {
-            Some(answers) => answers,
+            Some(results) => results,
             None => timeout(MAX_LAG, queries)
                 .await
                 .expect("the queries return after the fault"),
@@ -164,22 +164,22 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
     for offset in [0, 1] {
         let mut cluster = TestCluster::start_with(3, &[SLOW_SUSPICION, hold]).await;
         let position = (cluster.wait_for_leader().await + offset) % 3;
-        let alone = cluster.servers.remove(position);
-        let index = write_eventually(&alone).await;
+        let survivor = cluster.servers.remove(position);
+        let index = write_eventually(&survivor).await;
         let stale = async {
             let path = format!("{KEY}?stale&index={index}&wait=60s");
-            let answer = alone.http().read::<Value>(Method::GET, &path, "").await;
-            answer.unwrap().0["x-consul-knownleader"].clone()
+            let result = survivor.http().read::<Value>(Method::GET, &path, "").await;
+            result.unwrap().0["x-consul-knownleader"].clone()
         };
-        let (ip, others) = (alone.client, cluster.servers.iter());
+        let (ip, others) = (survivor.client, cluster.servers.iter());
         let queries =
             async { tokio::join!(read(ip, "", index), read(ip, "consistent", index), stale) };
         let freeze = async { others.for_each(|server| server.signal(Signal::SIGSTOP)) };
-        let (default, consistent, known_leader) = with_fault((&alone, 3), queries, freeze).await;
+        let (default, consistent, known_leader) = with_fault((&survivor, 3), queries, freeze).await;
         // A lock holder's next attempt must not hang either.
         let next = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
-        for answer in [default, consistent, next] {
-            let error = answer.unwrap_err().to_string();
+        for result in [default, consistent, next] {
+            let error = result.unwrap_err().to_string();
             assert!(error.ends_with("500 (No cluster leader)"), "{error}");
         }
         assert_eq!(known_leader, "false");
@@ -197,8 +197,8 @@ async fn client_switches_away_from_a_frozen_server() {
             cluster.servers[position].signal(Signal::SIGSTOP);
             write_eventually(&cluster.servers[(position + 1) % 3]).await;
         };
-        let answer = with_fault((&client, 1), read(client.client, "", index), fault).await;
-        assert!(answer.unwrap() > index);
+        let result = with_fault((&client, 1), read(client.client, "", index), fault).await;
+        assert!(result.unwrap() > index);
         cluster.servers[position].signal(Signal::SIGCONT);
         cluster.wait_for_leader().await;
     }
@@ -209,7 +209,12 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let client = cluster.client_with("c", 9, &[SLOW_SUSPICION]);
     let index = write_eventually(&client).await;
-    let signal = |signal| cluster.servers.iter().for_each(|it| it.signal(signal));
+    let signal = |signal| {
+        cluster
+            .servers
+            .iter()
+            .for_each(|server| server.signal(signal))
+    };
     let (query, freeze) = (read(client.client, "", index), async {
         signal(Signal::SIGSTOP);
     });

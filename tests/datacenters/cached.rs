@@ -9,8 +9,8 @@ use super::*;
 /// Sends a read that must succeed, and returns `X-Cache`, `Age`, `X-Consul-Index` and the body.
 async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) {
     let (headers, body): (_, Value) = agent.http().read(Method::GET, path, "").await.expect(path);
-    let header = |name: &str| headers.get(name).map(|it| it.to_str().unwrap());
-    let number = |name: &str| header(name).map(|it| it.parse::<u64>().unwrap());
+    let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
+    let number = |name: &str| header(name).map(|value| value.parse::<u64>().unwrap());
     let cache = header("x-cache").unwrap().to_owned();
     (
         cache,
@@ -83,9 +83,9 @@ async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_ind
     let dc1 = datacenter(1, 1, &[]).await;
     let client = client(&dc1, &[]).await;
     let path = |number| format!("/v1/health/service/s{number}?cached");
-    let ahead = format!("{}&index=999999", path(0));
-    let answered = tokio::time::timeout(Duration::from_secs(15), read(&client, &ahead));
-    answered
+    let future_index = format!("{}&index=999999", path(0));
+    let response = tokio::time::timeout(Duration::from_secs(15), read(&client, &future_index));
+    response
         .await
         .expect("the query returns after about a second");
 

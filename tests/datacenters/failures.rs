@@ -96,14 +96,14 @@ async fn watched_names_outlive_their_datacenter_and_others_are_servfail() {
         .put("/v1/catalog/deregister", &json!({"Node": "vm"}))
         .await
         .unwrap();
-    let both = async |agent: &Server| {
+    let query_both = async |agent: &Server| {
         [
             query_summary(agent, NAMES[0]).await,
             query_summary(agent, NAMES[1]).await,
         ]
     };
     for agent in [&dc1.servers[0], &client] {
-        assert_eq!(both(agent).await, ["NOERROR 10.2.0.1", "NXDOMAIN"]);
+        assert_eq!(query_both(agent).await, ["NOERROR 10.2.0.1", "NXDOMAIN"]);
         assert_eq!(
             query_summary(agent, "gone.service.consul A").await,
             "NXDOMAIN"
@@ -129,7 +129,7 @@ async fn watched_names_outlive_their_datacenter_and_others_are_servfail() {
     }
     dc2.servers[0].start();
     for agent in [&dc1.servers[0], &client] {
-        wait_until(async || both(agent).await == ["NOERROR 10.2.0.1", "NXDOMAIN"]).await;
+        wait_until(async || query_both(agent).await == ["NOERROR 10.2.0.1", "NXDOMAIN"]).await;
     }
 
     // A server that starts while the remote datacenter is down still knows about it.

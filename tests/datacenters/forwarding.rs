@@ -125,7 +125,7 @@ async fn assert_remote_reads_and_writes(agent: &Server, remote: &Server) {
             .as_array()
             .unwrap()
             .iter()
-            .any(|it| it["Name"] == agent.name)
+            .any(|session| session["Name"] == agent.name)
     );
 
     agent
@@ -139,8 +139,11 @@ async fn assert_remote_reads_and_writes(agent: &Server, remote: &Server) {
 
 #[tokio::test]
 async fn queried_agent_translates_wan_address_and_port() {
-    let translates = ["-hcl=translate_wan_addrs = true"];
-    let (dc1, dc2) = tokio::join!(datacenter(1, 1, &translates), datacenter(2, 1, &translates));
+    let translate_flags = ["-hcl=translate_wan_addrs = true"];
+    let (dc1, dc2) = tokio::join!(
+        datacenter(1, 1, &translate_flags),
+        datacenter(2, 1, &translate_flags)
+    );
     join(&[&dc1, &dc2]).await;
     let (local, remote, plain) = (&dc1.servers[0], &dc2.servers[0], client(&dc1, &[]).await);
     let service = json!({"Name": "web", "Address": "10.0.0.2", "Port": 81,
@@ -187,12 +190,16 @@ async fn queried_agent_translates_wan_address_and_port() {
             node
         );
     }
-    let own = remote
+    let untranslated = remote
         .http()
         .send(Method::GET, "/v1/catalog/service/web", Bytes::new())
         .await
         .unwrap();
-    assert!(own.text().contains(r#""ServiceAddress":"10.0.0.2""#));
+    assert!(
+        untranslated
+            .text()
+            .contains(r#""ServiceAddress":"10.0.0.2""#)
+    );
 }
 
 #[tokio::test]

@@ -16,14 +16,14 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 /// Starts a datacenter of `count` servers. Each datacenter of a test has its own ten addresses.
 async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
-    let own = [
+    let datacenter_flags = [
         format!("-datacenter=dc{number}"),
         format!("-bootstrap-expect={count}"),
     ];
     for server in 1..=count {
         cluster.add(
             10 * number + server,
-            &[&[&*own[0], &own[1]], flags].concat(),
+            &[&[&*datacenter_flags[0], &datacenter_flags[1]], flags].concat(),
         );
     }
     Box::pin(cluster.wait_for_leader()).await;
@@ -31,12 +31,15 @@ async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
 }
 
 /// Joins the datacenters, and waits until all their servers know each other.
-async fn join(all: &[&TestCluster]) {
-    for other in &all[1..] {
+async fn join(clusters: &[&TestCluster]) {
+    for other in &clusters[1..] {
         let path = format!("/v1/agent/join/{}?wan=1", other.servers[0].ip);
-        all[0].servers[0].put(&path, &Value::Null).await.unwrap();
+        clusters[0].servers[0]
+            .put(&path, &Value::Null)
+            .await
+            .unwrap();
     }
-    let servers = || all.iter().flat_map(|cluster| &cluster.servers);
+    let servers = || clusters.iter().flat_map(|cluster| &cluster.servers);
     for server in servers() {
         wait_until(async || {
             let members = server.get("/v1/agent/members?wan=1").await.unwrap();
@@ -65,11 +68,11 @@ async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
 fn summary(answer: &Answer) -> String {
     let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
     let errors = errors.map(|(code, _)| format!("EDE{code}"));
-    let words = [dig::mnemonic(answer.code())]
+    let parts = [dig::mnemonic(answer.code())]
         .into_iter()
         .chain(answer.data())
         .chain(errors);
-    words.collect::<Vec<_>>().join(" ")
+    parts.collect::<Vec<_>>().join(" ")
 }
 
 /// Sends a DNS query and summarises the response.

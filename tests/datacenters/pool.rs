@@ -10,13 +10,13 @@ const KEYRING: &str = "/v1/operator/keyring";
 
 #[tokio::test]
 async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_removed() {
-    let (dc1, mut dc2, twin) = tokio::join!(
+    let (dc1, mut dc2, duplicate) = tokio::join!(
         datacenter(1, 1, &[]),
         datacenter(2, 1, &[]),
         datacenter(3, 1, &["-datacenter=dc1"])
     );
     let server = &dc1.servers[0];
-    let path = format!("/v1/agent/join/{}?wan=1", twin.servers[0].ip);
+    let path = format!("/v1/agent/join/{}?wan=1", duplicate.servers[0].ip);
     let error = server
         .put(&path, &Value::Null)
         .await
@@ -51,7 +51,7 @@ async fn encrypted(authority: Option<&TestCa>) -> [TestCluster; 2] {
         let name = format!("server.dc{number}.consul");
         let tls = authority.map(|authority| {
             authority.sign(&name);
-            let [certificate, key] = ["pem", "key"].map(|end| json!(authority.path(&format!("{name}.{end}"))));
+            let [certificate, key] = ["pem", "key"].map(|extension| json!(authority.path(&format!("{name}.{extension}"))));
             let ca = json!(authority.path("ca.pem"));
             format!("cert_file = {certificate} key_file = {key} ca_file = {ca} verify_incoming = true verify_server_hostname = true")
         });

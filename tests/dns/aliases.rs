@@ -53,7 +53,10 @@ async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
 fn summary(answer: &Answer) -> String {
     let (records, message) = (answer.data(), &answer.message);
     let aliases = message.answers.len() - records.len();
-    let owners = message.authorities.iter().map(|it| it.name.to_ascii());
+    let owners = message
+        .authorities
+        .iter()
+        .map(|record| record.name.to_ascii());
     let head = [dig::mnemonic(answer.code()), aliases.to_string()];
     head.into_iter().chain(records).chain(owners).join(" ")
 }

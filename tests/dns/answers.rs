@@ -271,8 +271,8 @@ async fn the_label_dc_may_follow_the_datacenter() {
         ("dc.consul A", 0),
     ] {
         let answer = agent.query(question).await;
-        let found = (answer.code(), answer.data().len());
-        assert_eq!(found, (ResponseCode::NoError, records), "{answer}");
+        let actual = (answer.code(), answer.data().len());
+        assert_eq!(actual, (ResponseCode::NoError, records), "{answer}");
     }
     assert!(is_nxdomain(
         &agent.query("web.service.dc9.dc.consul A").await
@@ -536,12 +536,12 @@ async fn workers_get_higher_priority_where_permitted() {
             fields.split(' ').nth(17)?.parse::<i32>().ok()?,
         ))
     };
-    let own = niceness("/proc/thread-self".into()).unwrap().1;
+    let base_niceness = niceness("/proc/thread-self".into()).unwrap().1;
     let probe = std::thread::spawn(|| rustix::process::nice(-3).is_ok());
     let expected = if probe.join().unwrap() {
-        (own - 3).max(-20)
+        (base_niceness - 3).max(-20)
     } else {
-        own
+        base_niceness
     };
     // No other agent in this process uses this priority.
     let agent = TestAgent::with_config(r#"{"dns_config": {"worker_priority": 3}}"#).await;
@@ -550,6 +550,9 @@ async fn workers_get_higher_priority_where_permitted() {
         tasks.any(|task| niceness(task.path()) == Some((true, expected)))
     })
     .await;
-    assert_eq!(niceness("/proc/thread-self".into()).unwrap().1, own);
+    assert_eq!(
+        niceness("/proc/thread-self".into()).unwrap().1,
+        base_niceness
+    );
     agent.stop().await;
 }

@@ -124,11 +124,11 @@ async fn first_query_for_any_name_matches_the_servers_response() {
         "consul.service.consul SRV",
     ] {
         let expected = pair.server.query(question).await;
-        let found = pair.client.query(question).await;
-        assert_eq!(code(&found), code(&expected), "{question}");
-        assert_eq!(errors(&found), errors(&expected), "{question}");
+        let actual = pair.client.query(question).await;
+        assert_eq!(code(&actual), code(&expected), "{question}");
+        assert_eq!(errors(&actual), errors(&expected), "{question}");
         let glue = |answer: &Answer| answer.message.additionals.len();
-        assert_eq!(glue(&found), glue(&expected), "{question}");
+        assert_eq!(glue(&actual), glue(&expected), "{question}");
         let comparable = |answer: &Answer| {
             // The SOA serial is a timestamp, so compare only the record count.
             let data = answer.data();
@@ -140,8 +140,8 @@ async fn first_query_for_any_name_matches_the_servers_response() {
             data.sort();
             data
         };
-        assert_eq!(comparable(&found), comparable(&expected), "{question}");
-        assert_eq!(found.has_soa(), expected.has_soa(), "{question}");
+        assert_eq!(comparable(&actual), comparable(&expected), "{question}");
+        assert_eq!(actual.has_soa(), expected.has_soa(), "{question}");
     }
     pair.stop().await;
 }
@@ -180,8 +180,10 @@ async fn client_sees_changes_made_at_the_server() {
     let moved = json!({"Node": "web2", "Address": "10.0.0.3"});
     pair.server.register_in_catalog(moved).await;
     pair.wait_for_records(question, &["10.0.0.3"]).await;
-    let gone = json!({"Node": "web2"});
-    pair.server.put("/v1/catalog/deregister", gone).await;
+    let deregistration = json!({"Node": "web2"});
+    pair.server
+        .put("/v1/catalog/deregister", deregistration)
+        .await;
     pair.wait_for_records(question, &[]).await;
     let answer = pair.client.query(question).await;
     assert_eq!(
@@ -238,8 +240,8 @@ async fn cached_names_are_served_stale_without_servers() {
         "9.0.0.10.in-addr.arpa PTR",
     ] {
         let answer = client.query(question).await;
-        let found = (code(&answer), errors(&answer));
-        assert_eq!(found, ("SERVFAIL".to_owned(), vec![14]), "{question}");
+        let actual = (code(&answer), errors(&answer));
+        assert_eq!(actual, ("SERVFAIL".to_owned(), vec![14]), "{question}");
     }
     client.stop().await;
 }
@@ -251,21 +253,21 @@ async fn flood_of_random_names_evicts_no_real_entry() {
         .await;
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
     // Flood until there have been more NXDOMAIN responses than the negative cache holds.
-    let mut denials = 0;
+    let mut nxdomain_count = 0;
     for batch in 0..1_000 {
         let names: Vec<_> = (0..40)
-            .map(|it| format!("x{batch}-{it}.service.consul A"))
+            .map(|number| format!("x{batch}-{number}.service.consul A"))
             .collect();
         let answers = join_all(names.iter().map(|name| pair.client.query(name))).await;
         for code in answers.iter().map(code) {
             assert!(["NXDOMAIN", "SERVFAIL"].contains(&code.as_str()));
-            denials += usize::from(code == "NXDOMAIN");
+            nxdomain_count += usize::from(code == "NXDOMAIN");
         }
-        if denials > 4_200 {
+        if nxdomain_count > 4_200 {
             break;
         }
     }
-    assert!(denials > 4_200, "{denials}");
+    assert!(nxdomain_count > 4_200, "{nxdomain_count}");
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
     assert!(pair.metric("herald_views_missing").await <= 4_096.0);
     assert!(pair.metric("herald_views ").await < 10.0);
@@ -284,8 +286,8 @@ async fn with_allow_stale_off_every_answer_is_current() {
     let Pair { server, client } = pair;
     server.stop().await;
     let answer = client.query("web.service.consul SRV").await;
-    let found = (code(&answer), errors(&answer));
-    assert_eq!(found, ("SERVFAIL".to_owned(), vec![22]));
+    let actual = (code(&answer), errors(&answer));
+    assert_eq!(actual, ("SERVFAIL".to_owned(), vec![22]));
     client.stop().await;
 }
 
@@ -313,12 +315,12 @@ async fn negative_cache_entry_expires_within_two_seconds() {
     assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
     pair.register("web1", "10.0.0.1", json!({"Service": "late"}))
         .await;
-    let found = tokio::time::timeout(Duration::from_secs(8), async {
+    let actual = tokio::time::timeout(Duration::from_secs(8), async {
         while pair.data(question).await.is_empty() {
             tokio::task::yield_now().await;
         }
     });
-    found
+    actual
         .await
         .expect("a negative result is cached for only a second");
     pair.stop().await;

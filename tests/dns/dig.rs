@@ -51,20 +51,22 @@ async fn assert_dig_output(cases: &[(&str, &[&str])]) {
     let agent = agent().await;
     for (arguments, expected) in cases {
         let output = dig(agent.dns(), arguments).await;
-        let squeezed: Vec<String> = output
+        let normalized: Vec<String> = output
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .collect();
         for line in *expected {
-            let found = squeezed.iter().any(|have| have.contains(line));
+            let found = normalized
+                .iter()
+                .any(|output_line| output_line.contains(line));
             assert!(found, "dig {arguments}: {line:?} is missing in\n{output}");
         }
         // `dig` requests recursion by default. Any other warning is a bug in herald.
-        let complains = output
+        let has_warning = output
             .replace("WARNING: recursion requested", "")
             .contains("WARNING");
         assert!(
-            !complains,
+            !has_warning,
             "dig {arguments} prints a warning:
 {output}"
         );

@@ -121,11 +121,16 @@ impl Fixture {
     async fn instances(&self, question: &str) -> (Vec<String>, Vec<String>) {
         let explanation = self.explain(question).await;
         let instances = explanation.instances.unwrap();
-        let (included, excluded): (Vec<InstanceReport>, Vec<_>) =
-            instances.shown.into_iter().partition(|one| one.included);
+        let (included, excluded): (Vec<InstanceReport>, Vec<_>) = instances
+            .shown
+            .into_iter()
+            .partition(|instance| instance.included);
         (
-            included.into_iter().map(|one| one.id).collect(),
-            excluded.into_iter().map(|one| one.reason).collect(),
+            included.into_iter().map(|instance| instance.id).collect(),
+            excluded
+                .into_iter()
+                .map(|instance| instance.reason)
+                .collect(),
         )
     }
 }
@@ -143,12 +148,12 @@ mod reasons {
 
     #[tokio::test]
     async fn critical_checks_are_named_with_their_index() {
-        let own = check("http", Status::Critical, Some("web"));
-        let text = exclusion_reason(vec![own.clone()]).await;
+        let service_check = check("http", Status::Critical, Some("web"));
+        let text = exclusion_reason(vec![service_check.clone()]).await;
         assert_eq!(text, "critical: check http (as of index 1)");
-        let of_node = check("serfHealth", Status::Critical, None);
-        let fine = check("disk", Status::Passing, None);
-        let text = exclusion_reason(vec![own, fine, of_node]).await;
+        let node_check = check("serfHealth", Status::Critical, None);
+        let passing = check("disk", Status::Passing, None);
+        let text = exclusion_reason(vec![service_check, passing, node_check]).await;
         let expected =
             "critical: node check serfHealth (as of index 1), check http (as of index 1)";
         assert_eq!(text, expected);
@@ -157,8 +162,8 @@ mod reasons {
     #[tokio::test]
     async fn reason_length_is_bounded() {
         let checks = |count: usize| {
-            let one = |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
-            (0..count).map(one).collect()
+            let instance = |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
+            (0..count).map(instance).collect()
         };
         assert!(
             exclusion_reason(checks(8))
@@ -171,10 +176,10 @@ mod reasons {
                 .ends_with("check c07 (as of index 1), and 2 more")
         );
         let id = format!("{SERVICE_MAINTENANCE}web");
-        let mut maintained = check(&id, Status::Critical, Some("web"));
-        maintained.notes = "é".repeat(10_000).into();
+        let mut maintenance = check(&id, Status::Critical, Some("web"));
+        maintenance.notes = "é".repeat(10_000).into();
         assert_eq!(
-            exclusion_reason(vec![maintained]).await.chars().count(),
+            exclusion_reason(vec![maintenance]).await.chars().count(),
             513
         );
     }
@@ -182,13 +187,16 @@ mod reasons {
     #[tokio::test]
     async fn maintenance_is_distinguished_from_failure_and_shows_its_reason() {
         let id = format!("{SERVICE_MAINTENANCE}web");
-        let mut maintained = check(&id, Status::Critical, Some("web"));
-        maintained.notes = "upgrade".into();
+        let mut maintenance = check(&id, Status::Critical, Some("web"));
+        maintenance.notes = "upgrade".into();
         let failed = check("http", Status::Critical, Some("web"));
-        let text = exclusion_reason(vec![failed, maintained]).await;
+        let text = exclusion_reason(vec![failed, maintenance]).await;
         assert_eq!(text, "in maintenance: upgrade");
-        let of_node = check(NODE_MAINTENANCE, Status::Critical, None);
-        assert_eq!(exclusion_reason(vec![of_node]).await, "node in maintenance");
+        let node_check = check(NODE_MAINTENANCE, Status::Critical, None);
+        assert_eq!(
+            exclusion_reason(vec![node_check]).await,
+            "node in maintenance"
+        );
     }
 
     #[tokio::test]
@@ -436,11 +444,16 @@ www.example A | static zone | SERVFAIL | zone example.
                 panic!("{line}");
             };
             let explanation = fixture.explain(question).await;
-            let found = (
+            let actual = (
                 explanation.rule.as_str(),
                 explanation.answers[1].status.as_str(),
             );
-            assert_eq!(found, (rule, status), "{question}: {}", explanation.meaning);
+            assert_eq!(
+                actual,
+                (rule, status),
+                "{question}: {}",
+                explanation.meaning
+            );
             assert!(
                 explanation.meaning.contains(meaning),
                 "{question}: {}",
@@ -577,11 +590,11 @@ async fn explanations_agree_with_what_dns_answers() {
     ] {
         let explained = explain(&agent, question).await;
         let answer = agent.query(question).await;
-        let shown = &explained["Answers"][1];
+        let edns_answer = &explained["Answers"][1];
         let code = herald_client::dig::mnemonic(answer.code());
-        assert_eq!(shown["Status"], json!(code), "{question}");
+        assert_eq!(edns_answer["Status"], json!(code), "{question}");
         assert_eq!(
-            shown["Records"],
+            edns_answer["Records"],
             json!(answer.message.answers.len()),
             "{question}"
         );
@@ -807,14 +820,14 @@ mod without_a_catalog {
     async fn unknown_names_are_not_reported_as_missing() {
         let mut fixture = Fixture::new();
         fixture.sources.freshness = Arc::new(Freshness::new());
-        for (question, word) in [
+        for (question, rule) in [
             ("web.service.consul A", "service"),
             ("n1.node.consul A", "node"),
             ("ns.consul A", "name server"),
             ("1.0.0.10.in-addr.arpa PTR", "reverse"),
         ] {
             let explanation = fixture.explain(question).await;
-            assert_eq!(explanation.rule, word);
+            assert_eq!(explanation.rule, rule);
             assert!(explanation.meaning.starts_with("not known"), "{question}");
             assert!(explanation.notes[0].contains("until a server has been reached"));
             let with_edns = &explanation.answers[1];

@@ -102,7 +102,7 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
             .then(|| addresses(query, &INTERNAL_ADDRESS))
     })
     .await;
-    let flags = [first, public_recursor().await].map(|it| format!("-recursor={it}"));
+    let flags = [first, public_recursor().await].map(|response| format!("-recursor={response}"));
     let timeout = r#"-hcl=dns_config { recursor_timeout = "500ms" }"#;
     let cluster = TestCluster::start_with(1, &[&flags[0], &flags[1], timeout]).await;
     let agent = &cluster.servers[0];
@@ -155,30 +155,34 @@ async fn legacy_recursor_quirks_are_tolerated() {
         }
     }
     let quirks: [(&str, Quirk); 8] = [
-        ("FORMERR to EDNS", |query, it| {
-            Some(rejecting(query, it, ResponseCode::FormErr))
+        ("FORMERR to EDNS", |query, response| {
+            Some(rejecting(query, response, ResponseCode::FormErr))
         }),
-        ("NOTIMP to EDNS", |query, it| {
-            Some(rejecting(query, it, ResponseCode::NotImp))
+        ("NOTIMP to EDNS", |query, response| {
+            Some(rejecting(query, response, ResponseCode::NotImp))
         }),
-        ("SERVFAIL to EDNS", |query, it| {
-            Some(rejecting(query, it, ResponseCode::ServFail))
+        ("SERVFAIL to EDNS", |query, response| {
+            Some(rejecting(query, response, ResponseCode::ServFail))
         }),
-        ("two OPT records", |_, mut it| {
-            it.additionals.extend(it.edns.as_ref().map(Record::from));
-            Some(it)
+        ("two OPT records", |_, mut response| {
+            response
+                .additionals
+                .extend(response.edns.as_ref().map(Record::from));
+            Some(response)
         }),
-        ("drops EDNS", |query, it| query.edns.is_none().then_some(it)),
-        ("drops AD", |query, it| {
-            (!query.authentic_data).then_some(it)
+        ("drops EDNS", |query, response| {
+            query.edns.is_none().then_some(response)
         }),
-        ("no question", |_, mut it| {
-            it.queries.clear();
-            Some(it)
+        ("drops AD", |query, response| {
+            (!query.authentic_data).then_some(response)
         }),
-        ("TC without TCP", |_, mut it| {
-            it.metadata.truncation = true;
-            Some(it)
+        ("no question", |_, mut response| {
+            response.queries.clear();
+            Some(response)
+        }),
+        ("TC without TCP", |_, mut response| {
+            response.metadata.truncation = true;
+            Some(response)
         }),
     ];
     for (name, quirk) in quirks {
@@ -277,7 +281,11 @@ async fn identical_queries_share_one_lookup() {
     let answers = send_pipelined(agent.dns(), &questions, TIMEOUT)
         .await
         .unwrap();
-    assert!(answers.iter().all(|it| it.data() == INTERNAL_ADDRESS));
+    assert!(
+        answers
+            .iter()
+            .all(|response| response.data() == INTERNAL_ADDRESS)
+    );
     assert_eq!(lookups.load(Relaxed), 1);
     agent.stop().await;
 }
@@ -302,8 +310,8 @@ async fn cached_ttls_are_capped() {
         let agent = agent_with_recursors(&[recursor], config).await;
         // Over TCP the client never retries, so the response cannot come from the cache with a
         // lower TTL.
-        let denied = agent.query_over(Transport::Tcp, plain("a.example A")).await;
-        assert_eq!(negative_ttl(&denied), negative);
+        let nxdomain_answer = agent.query_over(Transport::Tcp, plain("a.example A")).await;
+        assert_eq!(negative_ttl(&nxdomain_answer), negative);
         exists.store(true, Relaxed);
         let found = agent.query_over(Transport::Tcp, plain("b.example A")).await;
         assert_eq!(found.message.answers[0].ttl, positive);
@@ -348,18 +356,18 @@ async fn the_cache_can_be_turned_off() {
 #[tokio::test]
 async fn cached_addresses_are_rotated() {
     let recursor = scripted(|query| Some(addresses(query, &["10.0.0.1", "10.0.0.2"]))).await;
-    let (agent, mut firsts) = (
+    let (agent, mut first_addresses) = (
         agent_with_recursors(&[recursor], json!({})).await,
         BTreeSet::new(),
     );
     for _ in 0..40 {
-        firsts.insert(
+        first_addresses.insert(
             agent.query("db.example A").await.message.answers[0]
                 .data
                 .to_string(),
         );
     }
-    assert_eq!(firsts.len(), 2);
+    assert_eq!(first_addresses.len(), 2);
     agent.stop().await;
 }
 

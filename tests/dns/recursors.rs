@@ -273,10 +273,10 @@ async fn dead_recursor_holds_bounded_queries_and_does_not_block_local_names() {
     prepare_query(&agent, "web").await;
     // More queries than the slow path can hold, followed by local names on the fast and the slow
     // path.
-    let names = (0..1_500).map(|it| format!("n{it}.example."));
-    let own = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
+    let names = (0..1_500).map(|number| format!("n{number}.example."));
+    let local_names = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
     let mut stream = tokio::net::TcpStream::connect(agent.dns()).await.unwrap();
-    for name in names.chain(own) {
+    for name in names.chain(local_names) {
         let mut message = Message::query();
         message.add_query(Query::query(name.parse().unwrap(), RecordType::A));
         let bytes = message.to_vec().unwrap();
@@ -360,7 +360,7 @@ async fn reverse_zone_names_are_forwarded_unless_configured_as_local() {
     let agent = agent_with_recursors(&[upstream.dns()], config).await;
     let answer = agent.query("2.0.192.in-addr.arpa NS").await;
     assert_eq!(answer.data(), ["ns.example."]);
-    for (question, is_own) in [
+    for (question, is_local) in [
         ("2.0.192.in-addr.arpa SOA", false),
         ("2.0.192.in-addr.arpa DS", false),
         ("in-addr.arpa SOA", false),
@@ -372,7 +372,7 @@ async fn reverse_zone_names_are_forwarded_unless_configured_as_local() {
     ] {
         let answer = agent.query(question).await;
         assert_eq!(answer.code(), ResponseCode::NoError, "{answer}");
-        assert_eq!(answer.message.authoritative, is_own, "{answer}");
+        assert_eq!(answer.message.authoritative, is_local, "{answer}");
     }
     agent.stop().await;
     upstream.stop().await;

@@ -145,15 +145,15 @@ async fn a_truncated_answer_has_its_opt_record_and_no_stray_byte() {
 
 #[tokio::test]
 async fn addresses_are_rotated() {
-    let (agent, mut firsts) = (serve(&Directory::new()).await, BTreeSet::new());
+    let (agent, mut first_addresses) = (serve(&Directory::new()).await, BTreeSet::new());
     for _ in 0..40 {
-        firsts.insert(
+        first_addresses.insert(
             agent.query("www.example A").await.message.answers[0]
                 .data
                 .to_string(),
         );
     }
-    assert_eq!(firsts.len(), 2);
+    assert_eq!(first_addresses.len(), 2);
     agent.stop().await;
 }
 
@@ -184,17 +184,18 @@ fn normalised(answer: Answer) -> String {
         message.take_all_sections().for_each(drop);
     }
     // NSD adds the zone's own NS records and their addresses to a positive answer; that is optional.
-    let is_own_server =
-        |it: &Record| it.record_type() == RecordType::NS && it.name.to_ascii() == "example.";
+    let is_apex_ns = |record: &Record| {
+        record.record_type() == RecordType::NS && record.name.to_ascii() == "example."
+    };
     if message
         .authorities
         .iter()
-        .any(|it| is_own_server(&lower(it)))
+        .any(|record| is_apex_ns(&lower(record)))
     {
         message.authorities.clear();
         message
             .additionals
-            .retain(|it| lower(it).name.to_ascii() != "ns.example.");
+            .retain(|record| lower(record).name.to_ascii() != "ns.example.");
     }
     let sections = [&message.answers, &message.authorities, &message.additionals];
     format!(

@@ -78,9 +78,9 @@ async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
         json!({"server": false, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}}),
     ] {
         let agent = TestAgent::with_config(&config.to_string()).await;
-        let answer = transfer(&agent).await;
+        let acknowledge = transfer(&agent).await;
         assert_eq!(
-            (answer.code(), answer.message.answers.len()),
+            (acknowledge.code(), acknowledge.message.answers.len()),
             (ResponseCode::Refused, 0),
             "{config}"
         );
@@ -91,11 +91,11 @@ async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
 #[tokio::test]
 async fn reload_raises_serial_above_secondary_and_applies_soa_settings() {
     // The secondary holds the zone of an earlier cluster, whose serial ran far ahead of the clock.
-    let ahead = u32::try_from(clock::since_epoch().as_secs()).unwrap() + 100_000_000;
+    let secondary_serial = u32::try_from(clock::since_epoch().as_secs()).unwrap() + 100_000_000;
     let zones = Directory::new();
     zones.write(
         "consul.zone",
-        &format!("@ 0 SOA ns.consul. host.consul. {ahead} 1 1 1 1\n"),
+        &format!("@ 0 SOA ns.consul. host.consul. {secondary_serial} 1 1 1 1\n"),
     );
     let secondary =
         TestAgent::with_config(&json!({"domain": "other", "zones_dir": zones.0}).to_string()).await;
@@ -108,7 +108,7 @@ async fn reload_raises_serial_above_secondary_and_applies_soa_settings() {
         agent.put("/v1/agent/reload", Value::Null).await;
         let timers = format!(" {refresh} 5 2419200 0");
         eventually(async || transfer(&agent).await.to_string().contains(&timers)).await;
-        assert!((ahead + 1..ahead + 10).contains(&serial(&agent).await));
+        assert!((secondary_serial + 1..secondary_serial + 10).contains(&serial(&agent).await));
     }
     agent.stop().await;
     secondary.stop().await;
@@ -132,7 +132,7 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
             agent.register_in_catalog(web).await;
         }
     };
-    let answer = async {
+    let acknowledge = async {
         loop {
             let (message, serial, sender) = receive_notify(&socket).await;
             socket
@@ -145,7 +145,7 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
             }
         }
     };
-    tokio::join!(change, answer);
+    tokio::join!(change, acknowledge);
     assert!(
         Duration::from_millis(500) * (count - 1) <= start.elapsed(),
         "{count} in {:?}",

@@ -24,10 +24,13 @@ async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
 }
 
 /// Returns whether all `members` members responded with success.
-fn all_done(report: &KeyReport, members: usize) -> bool {
+fn all_succeeded(report: &KeyReport, members: usize) -> bool {
     report.members == members
         && report.responses.len() == members
-        && report.responses.iter().all(|(_, answer)| answer.success)
+        && report
+            .responses
+            .iter()
+            .all(|(_, response)| response.success)
 }
 
 #[tokio::test]
@@ -68,9 +71,9 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
     connect(&nodes).await;
     let missing = key_operation(&nodes[1], KeyOperation::Use(key(2))).await;
     assert_eq!(missing.responses.len(), 3);
-    for (_, answer) in missing.responses {
-        assert!(!answer.success);
-        assert_eq!(answer.message, "requested key is not in the keyring");
+    for (_, response) in missing.responses {
+        assert!(!response.success);
+        assert_eq!(response.message, "requested key is not in the keyring");
     }
     for operation in [
         KeyOperation::Install(key(2)),
@@ -78,21 +81,21 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
         KeyOperation::Remove(key(1)),
     ] {
         let report = key_operation(&nodes[1], operation).await;
-        assert!(all_done(&report, 3), "{report:?}");
+        assert!(all_succeeded(&report, 3), "{report:?}");
     }
     let listed = key_operation(&nodes[2], KeyOperation::List).await;
-    assert!(all_done(&listed, 3), "{listed:?}");
-    for (_, answer) in listed.responses {
-        assert_eq!(answer.keys, [base64(2)]);
-        assert_eq!(answer.primary, base64(2));
+    assert!(all_succeeded(&listed, 3), "{listed:?}");
+    for (_, response) in listed.responses {
+        assert_eq!(response.keys, [base64(2)]);
+        assert_eq!(response.primary, base64(2));
     }
     assert_eq!(Keyring::load(&file).unwrap(), ring(2));
     // No packet failed to decrypt during the rotation.
     nodes[0].pool.fire_event("x", b"", false).await.unwrap();
-    let undecrypted = "herald_gossip_dropped_total{pool=\"lan\",reason=\"key\"}";
+    let decrypt_failures = "herald_gossip_dropped_total{pool=\"lan\",reason=\"key\"}";
     for node in &nodes {
         assert_eq!(node.alive().len(), 3);
-        assert!(node.metric(undecrypted) < f64::EPSILON);
+        assert!(node.metric(decrypt_failures) < f64::EPSILON);
     }
     for node in nodes {
         node.kill().await;
@@ -104,10 +107,10 @@ async fn key_operation_fails_on_an_unencrypted_pool() {
     let nodes = Node::cluster(["a", "b"], 90).await;
     let report = key_operation(&nodes[0], KeyOperation::Install(key(1))).await;
     assert_eq!((report.members, report.responses.len()), (2, 2));
-    for (_, answer) in report.responses {
-        assert!(!answer.success);
+    for (_, response) in report.responses {
+        assert!(!response.success);
         assert_eq!(
-            answer.message,
+            response.message,
             "No keyring to modify (encryption not enabled)"
         );
     }

@@ -101,10 +101,10 @@ async fn undecodable_stream_gets_an_error_response() {
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
     // A message type that is not valid on a stream.
     stream.write_all(&[0x63, 1, 2, 3]).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
     // The response is compressed, like everything this node sends.
-    assert_eq!(answer.first(), Some(&9), "{answer:?}");
+    assert_eq!(response.first(), Some(&9), "{response:?}");
     node.kill().await;
 }
 
@@ -127,22 +127,22 @@ async fn the_129th_stream_and_the_ninth_of_one_address_are_closed() {
     long_deadline.config.swim.stream_timeout = Duration::from_secs(60);
     let node = long_deadline.start();
     let mut open = Vec::new();
-    for last in 130..146 {
+    for host in 130..146 {
         for _ in 0..8 {
-            let stream = connect_from([127, 0, 21, last], node.address()).await;
+            let stream = connect_from([127, 0, 21, host], node.address()).await;
             open.push(stream.unwrap());
         }
-        if last == 130 {
-            let mut ninth = connect_from([127, 0, 21, last], node.address())
+        if host == 130 {
+            let mut ninth = connect_from([127, 0, 21, host], node.address())
                 .await
                 .unwrap();
             assert!(is_closed(&mut ninth).await);
         }
     }
-    let mut one_more = connect_from([127, 0, 21, 147], node.address())
+    let mut extra = connect_from([127, 0, 21, 147], node.address())
         .await
         .unwrap();
-    assert!(is_closed(&mut one_more).await);
+    assert!(is_closed(&mut extra).await);
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";
     assert!((node.metric(too_many) - 2.0).abs() < f64::EPSILON);
     // New streams are accepted again once these are closed.

@@ -18,11 +18,11 @@ async fn two_pools_see_each_other_with_their_tags() {
     let nodes = Node::cluster(["a", "b"], 1).await;
     for node in &nodes {
         let members = node.pool.members();
-        for (member, of) in members.iter().zip(&nodes) {
+        for (member, expected) in members.iter().zip(&nodes) {
             assert_eq!(member.tags["of"], member.name);
             assert_eq!(member.tags["role"], "test");
-            assert_eq!(member.address, of.address().ip());
-            assert_eq!(member.port, of.address().port());
+            assert_eq!(member.address, expected.address().ip());
+            assert_eq!(member.port, expected.address().port());
         }
     }
     for node in nodes {
@@ -69,17 +69,17 @@ async fn restarted_member_is_alive_again() {
     let address = victim.address();
     victim.kill().await;
     other.wait_for_status("a", Failed).await;
-    let mut again = setup("a", 25);
-    again.config.bind = address;
-    again.config.own.address = address;
-    again.config.own.tags = tags(&[("of", "again")]);
-    let again = again.start();
-    again.join(&other).await;
+    let mut restarted = setup("a", 25);
+    restarted.config.bind = address;
+    restarted.config.own.address = address;
+    restarted.config.own.tags = tags(&[("of", "again")]);
+    let restarted = restarted.start();
+    restarted.join(&other).await;
     // The new process starts at incarnation 1, which is outdated, so it must refute its death.
     other.wait_for_status("a", Alive).await;
     eventually(async || *other.pool.members()[0].tags == tags(&[("of", "again")])).await;
-    again.wait_for_status("b", Alive).await;
-    again.kill().await;
+    restarted.wait_for_status("b", Alive).await;
+    restarted.kill().await;
     other.kill().await;
 }
 
@@ -103,17 +103,17 @@ async fn tag_changes_reach_all_members() {
 
 #[tokio::test]
 async fn failed_member_can_be_force_left_and_pruned() {
-    let [victim, one, other] = Node::cluster(["a", "b", "c"], 35).await;
+    let [victim, first, other] = Node::cluster(["a", "b", "c"], 35).await;
     victim.kill().await;
-    one.wait_for_status("a", Failed).await;
+    first.wait_for_status("a", Failed).await;
     other.wait_for_status("a", Failed).await;
-    one.pool.force_leave("a", false).await.unwrap();
+    first.pool.force_leave("a", false).await.unwrap();
     other.wait_for_status("a", Left).await;
-    one.pool.force_leave("a", true).await.unwrap();
-    one.wait_for_status("a", Unknown).await;
+    first.pool.force_leave("a", true).await.unwrap();
+    first.wait_for_status("a", Unknown).await;
     other.wait_for_status("a", Unknown).await;
-    assert!(one.pool.force_leave("nobody", false).await.is_err());
-    one.kill().await;
+    assert!(first.pool.force_leave("nobody", false).await.is_err());
+    first.kill().await;
     other.kill().await;
 }
 
@@ -133,8 +133,8 @@ async fn name_conflict_keeps_the_current_holder() {
 }
 
 /// Configures a herald server, which does not share a pool with Consul servers.
-fn herald_server(name: &str, last: u8) -> super::Setup {
-    let own = AgentTags {
+fn herald_server(name: &str, host: u8) -> super::Setup {
+    let agent_tags = AgentTags {
         node: name.parse().unwrap(),
         id: NodeId::random(),
         datacenter: "dc1".parse().unwrap(),
@@ -148,9 +148,9 @@ fn herald_server(name: &str, last: u8) -> super::Setup {
             max_command_kind: 1,
         }),
     };
-    let mut setup = setup(name, last);
-    setup.config.own.tags = own.lan_tags();
-    setup.admission = Arc::new(LanAdmission::new(&own, setup.config.bind.ip()));
+    let mut setup = setup(name, host);
+    setup.config.own.tags = agent_tags.lan_tags();
+    setup.admission = Arc::new(LanAdmission::new(&agent_tags, setup.config.bind.ip()));
     setup
 }
 
@@ -179,8 +179,8 @@ async fn consul_server_blocks_herald_servers_only_while_it_responds() {
 
 #[tokio::test]
 async fn renamed_node_need_not_wait_for_its_old_name_to_fail() {
-    let named = |name: &str, last| {
-        let mut setup = setup(name, last);
+    let named = |name: &str, host| {
+        let mut setup = setup(name, host);
         setup.config.own.tags = tags(&[("id", "11111111-2222-3333-4444-555555555555")]);
         setup
     };
@@ -218,28 +218,28 @@ async fn failed_join_targets_are_reported_with_the_reason() {
 async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let node = setup("a", 46).start();
     let interval = Duration::from_millis(1);
-    let nobody = ["127.0.0.1:1".to_owned()];
-    let error = retry_join(&node.pool, &nobody, interval, 3).await;
+    let unreachable = ["127.0.0.1:1".to_owned()];
+    let error = retry_join(&node.pool, &unreachable, interval, 3).await;
     assert_eq!(
         error.unwrap_err().to_string(),
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
          connection refused"
     );
-    let later = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
-    let address = later.local_addr().unwrap();
-    drop(later);
+    let late_joiner = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
+    let address = late_joiner.local_addr().unwrap();
+    drop(late_joiner);
     let targets = [address.to_string()];
     let joining = retry_join(&node.pool, &targets, interval, 0);
     let starting = async {
-        let mut later = setup("b", 47);
-        (later.config.bind, later.config.own.address) = (address, address);
-        later.start()
+        let mut late_joiner = setup("b", 47);
+        (late_joiner.config.bind, late_joiner.config.own.address) = (address, address);
+        late_joiner.start()
     };
-    let (reached, later) = tokio::join!(joining, starting);
+    let (reached, late_joiner) = tokio::join!(joining, starting);
     assert_eq!(reached, Ok(1));
     node.wait_for_status("b", Alive).await;
     node.kill().await;
-    later.kill().await;
+    late_joiner.kill().await;
 }
 
 #[tokio::test]

@@ -36,9 +36,9 @@ pub(crate) struct Setup {
     pub(crate) admission: Arc<dyn Admission>,
 }
 
-/// Configures a node `name` on 127.0.21.`last`, with short timers.
-pub(crate) fn setup(name: &str, last: u8) -> Setup {
-    let bind = SocketAddr::from(([127, 0, 21, last], 0));
+/// Configures a node `name` on 127.0.21.`host`, with short timers.
+pub(crate) fn setup(name: &str, host: u8) -> Setup {
+    let bind = SocketAddr::from(([127, 0, 21, host], 0));
     Setup {
         config: GossipPoolConfig {
             own: LocalNode {
@@ -100,10 +100,10 @@ impl Node {
     /// Starts the nodes `names` on consecutive addresses from `first`, and joins them through the
     /// first node.
     pub(crate) async fn cluster<const N: usize>(names: [&str; N], first: u8) -> [Self; N] {
-        let mut last = first;
+        let mut host = first;
         let nodes = names.map(|name| {
-            let node = setup(name, last).start();
-            last += 1;
+            let node = setup(name, host).start();
+            host += 1;
             node
         });
         connect(&nodes).await;
@@ -150,7 +150,9 @@ impl Node {
     /// Returns the value of a metric, or 0 if it is absent.
     pub(crate) fn metric(&self, line: &str) -> f64 {
         let text = self.metrics.to_openmetrics();
-        let found = text.lines().find_map(|have| have.strip_prefix(line));
+        let found = text
+            .lines()
+            .find_map(|candidate| candidate.strip_prefix(line));
         found.map_or(0.0, |value| value.trim().parse().unwrap())
     }
 }

@@ -23,19 +23,19 @@ struct SerfAgent {
     process: Process,
     /// The gossip address; `rpc` is the RPC address.
     gossip: SocketAddr,
-    commands: SocketAddr,
+    rpc: SocketAddr,
     directory: Directory,
 }
 
 /// Polls `condition` until it returns true, with a timeout that suits a real agent.
-async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn wait_for(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let held = tokio::time::timeout(SERF_TIMEOUT, poll).await;
-    held.unwrap_or_else(|_| panic!("{what} within {SERF_TIMEOUT:?}"));
+    let result = tokio::time::timeout(SERF_TIMEOUT, poll).await;
+    result.unwrap_or_else(|_| panic!("{description} within {SERF_TIMEOUT:?}"));
 }
 
 /// Returns a free port on `ip`, since serf does not accept port 0.
@@ -45,15 +45,15 @@ fn free_address(ip: IpAddr) -> SocketAddr {
 }
 
 impl SerfAgent {
-    /// Starts an agent `name` on 127.0.21.`last`, and waits until it accepts commands. It writes
+    /// Starts an agent `name` on 127.0.21.`host`, and waits until it accepts commands. It writes
     /// its events to a file.
-    async fn start(name: &str, last: u8, extra: &[&str]) -> Self {
-        Self::start_at(name, free_address([127, 0, 21, last].into()), extra).await
+    async fn start(name: &str, host: u8, extra: &[&str]) -> Self {
+        Self::start_at(name, free_address([127, 0, 21, host].into()), extra).await
     }
 
     async fn start_at(name: &str, gossip: SocketAddr, extra: &[&str]) -> Self {
         let directory = Directory::new();
-        let commands = free_address(gossip.ip());
+        let rpc = free_address(gossip.ip());
         let events = directory.0.join("events");
         // The payload has no trailing newline.
         let handler = format!(
@@ -64,7 +64,7 @@ impl SerfAgent {
         command
             .arg("agent")
             .arg(format!("-bind={gossip}"))
-            .arg(format!("-rpc-addr={commands}"))
+            .arg(format!("-rpc-addr={rpc}"))
             .arg(format!("-node={name}"))
             .args(["-profile=local", "-tag", "kind=serf"])
             .arg(format!("-event-handler={handler}"))
@@ -73,7 +73,7 @@ impl SerfAgent {
         let agent = Self {
             process,
             gossip,
-            commands,
+            rpc,
             directory,
         };
         wait_for("serf responds", async || {
@@ -90,7 +90,7 @@ impl SerfAgent {
     /// Runs `serf COMMAND`.
     async fn run(&self, command: &str, arguments: &[&str]) -> Output {
         let output = crate::cli::command(PROGRAM.as_ref(), &[command])
-            .arg(format!("-rpc-addr={}", self.commands))
+            .arg(format!("-rpc-addr={}", self.rpc))
             .args(arguments)
             .output();
         let output = tokio::time::timeout(SERF_TIMEOUT, output).await;
@@ -116,8 +116,11 @@ impl SerfAgent {
 
     /// Waits until serf shows `name` with `status`.
     async fn wait_for_status(&self, name: &str, status: &str) {
-        let what = format!("serf shows {name} as {status}");
-        wait_for(&what, async || self.member(name).await["status"] == status).await;
+        let description = format!("serf shows {name} as {status}");
+        wait_for(&description, async || {
+            self.member(name).await["status"] == status
+        })
+        .await;
     }
 
     /// Returns the events that serf has received.
@@ -133,9 +136,9 @@ impl SerfAgent {
 }
 
 /// Starts a herald node and a serf agent in one pool.
-async fn pair(last: u8) -> (Node, SerfAgent) {
-    let node = setup("h", last).start();
-    let serf = SerfAgent::start("s", last + 1, &[]).await;
+async fn pair(host: u8) -> (Node, SerfAgent) {
+    let node = setup("h", host).start();
+    let serf = SerfAgent::start("s", host + 1, &[]).await;
     let joined = node.pool.join(&[serf.address()], false).await;
     assert_eq!((joined.reached, joined.failed), (1, Vec::new()));
     serf.wait_for_status("h", "alive").await;
@@ -214,13 +217,13 @@ async fn herald_and_serf_detect_each_others_failure_and_return() {
     let address = node.address();
     node.kill().await;
     serf.wait_for_status("h", "failed").await;
-    let mut again = setup("h", 155);
-    (again.config.bind, again.config.own.address) = (address, address);
-    let again = again.start();
-    let joined = again.pool.join(&[serf.address()], false).await;
+    let mut restarted = setup("h", 155);
+    (restarted.config.bind, restarted.config.own.address) = (address, address);
+    let restarted = restarted.start();
+    let joined = restarted.pool.join(&[serf.address()], false).await;
     assert_eq!(joined.reached, 1, "{joined:?}");
     serf.wait_for_status("h", "alive").await;
-    again.kill().await;
+    restarted.kill().await;
     serf.kill();
 }
 
@@ -313,7 +316,10 @@ async fn keys_are_rotated_from_either_side() {
             "{report:?}"
         );
         assert!(
-            report.responses.iter().all(|(_, answer)| answer.success),
+            report
+                .responses
+                .iter()
+                .all(|(_, response)| response.success),
             "{report:?}"
         );
     }

@@ -11,11 +11,11 @@ use crate::support::eventually;
 /// Starts a node `a` with its snapshot in `directory`, on `address` if it is restarting.
 fn start_with_snapshot(
     directory: &Directory,
-    last: u8,
+    host: u8,
     address: Option<SocketAddr>,
     rejoin_after_leave: bool,
 ) -> Node {
-    let mut setup = setup("a", last);
+    let mut setup = setup("a", host);
     if let Some(address) = address {
         (setup.config.bind, setup.config.own.address) = (address, address);
     }
@@ -37,19 +37,19 @@ async fn killed_member_rejoins_its_known_peers() {
     let mut events = first.pool.subscribe_events();
     others[0].pool.fire_event("old", b"", false).await.unwrap();
     eventually(async || events.try_recv().is_ok()).await;
-    let [gone, other] = others;
+    let [failed, other] = others;
     // A failed member's name stays bound to its address.
     let address = Some(first.address());
     first.kill().await;
-    gone.kill().await;
+    failed.kill().await;
     other.wait_for_status("b", Failed).await;
-    let again = start_with_snapshot(&directory, 95, address, false);
-    let mut events = again.pool.subscribe_events();
-    again.wait_for_status("c", Alive).await;
+    let restarted = start_with_snapshot(&directory, 95, address, false);
+    let mut events = restarted.pool.subscribe_events();
+    restarted.wait_for_status("c", Alive).await;
     other.wait_for_status("a", Alive).await;
     other.pool.fire_event("new", b"", false).await.unwrap();
     assert_eq!(events.recv().await.unwrap().name, "new");
-    again.kill().await;
+    restarted.kill().await;
     other.kill().await;
 }
 
@@ -70,9 +70,9 @@ async fn member_that_left_rejoins_only_with_rejoin_after_leave() {
     // It has no peers to rejoin.
     alone.kill().await;
     std::fs::write(directory.0.join("serf/local.snapshot"), content).unwrap();
-    let back = start_with_snapshot(&directory, 100, None, true);
-    back.wait_for_status("b", Alive).await;
+    let rejoined = start_with_snapshot(&directory, 100, None, true);
+    rejoined.wait_for_status("b", Alive).await;
     other.wait_for_status("a", Alive).await;
-    back.kill().await;
+    rejoined.kill().await;
     other.kill().await;
 }

@@ -18,8 +18,8 @@ async fn check(agent: &TestAgent, id: &str) -> String {
     format!("{} {}", text("Status"), text("Output"))
 }
 
-async fn wait_for_check(agent: &TestAgent, id: &str, part: &str) {
-    eventually(async || check(agent, id).await.contains(part)).await;
+async fn wait_for_check(agent: &TestAgent, id: &str, fragment: &str) {
+    eventually(async || check(agent, id).await.contains(fragment)).await;
 }
 
 async fn instances(agent: &TestAgent, name: &str) -> usize {
@@ -292,8 +292,8 @@ async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
     )
     .await;
     assert!(check(&agent, "of-node").await.starts_with("passing"));
-    let gone = json!({"Node": "n2"});
-    agent.put("/v1/catalog/deregister", gone).await;
+    let deregistration = json!({"Node": "n2"});
+    agent.put("/v1/catalog/deregister", deregistration).await;
     wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
     wait_for_check(
         &agent,
@@ -308,13 +308,13 @@ async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
 async fn deregistering_a_running_check_closes_its_connection() {
     use tokio::io::AsyncReadExt as _;
     let agent = TestAgent::start().await;
-    let (seen, mut events) = tokio::sync::mpsc::channel(8);
+    let (sender, mut events) = tokio::sync::mpsc::channel(8);
     let peer = Peer::start(None, move |mut stream| {
-        let seen = seen.clone();
+        let sender = sender.clone();
         async move {
-            let _ = seen.send("connected").await;
+            let _ = sender.send("connected").await;
             while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
-            let _ = seen.send("closed").await;
+            let _ = sender.send("closed").await;
         }
     })
     .await;

@@ -57,13 +57,13 @@ impl Node {
     }
 
     /// Registers a check that runs every second.
-    async fn register_check(&self, id: &str, fill: impl FnOnce(&mut CheckSettings)) {
+    async fn register_check(&self, id: &str, configure: impl FnOnce(&mut CheckSettings)) {
         let mut settings = CheckSettings {
             interval: Duration::from_secs(1),
             timeout: Duration::from_secs(600),
             ..CheckSettings::default()
         };
-        fill(&mut settings);
+        configure(&mut settings);
         let definition = CheckDefinition {
             id: Some(id.parse().unwrap()),
             ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
@@ -98,13 +98,13 @@ async fn concurrent_runs_are_limited() {
         ..Limits::default()
     })
     .await;
-    let (open, seen) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (own_open, own_seen) = (Arc::clone(&open), Arc::clone(&seen));
+    let (open, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (peer_open, peer_peak) = (Arc::clone(&open), Arc::clone(&peak));
     // Hangs until the check disconnects.
     let peer = Peer::start(None, move |mut stream| {
-        let (open, seen) = (Arc::clone(&own_open), Arc::clone(&own_seen));
+        let (open, peak) = (Arc::clone(&peer_open), Arc::clone(&peer_peak));
         async move {
-            seen.fetch_max(open.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            peak.fetch_max(open.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
             open.fetch_sub(1, Ordering::SeqCst);
         }
@@ -127,7 +127,7 @@ async fn concurrent_runs_are_limited() {
     }
     eventually(async || open.load(Ordering::SeqCst) == 0).await;
     eventually(async || node.metric("herald_check_runs_in_flight").as_deref() == Some("0")).await;
-    assert_eq!(seen.load(Ordering::SeqCst), 3);
+    assert_eq!(peak.load(Ordering::SeqCst), 3);
 }
 
 #[tokio::test]

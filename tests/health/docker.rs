@@ -69,8 +69,8 @@ impl Drop for FakeEngine {
 /// Builds a response in the format of the engine's API 1.41.
 fn reply(request: &str) -> Vec<u8> {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
-    let mut words = head.split(' ');
-    let (method, path) = (words.next().unwrap(), words.next().unwrap());
+    let mut request_line = head.split(' ');
+    let (method, path) = (request_line.next().unwrap(), request_line.next().unwrap());
     match (method, path) {
         ("POST", "/containers/web/exec") => {
             let body: serde_json::Value = serde_json::from_str(body).unwrap();
@@ -78,11 +78,11 @@ fn reply(request: &str) -> Vec<u8> {
             http_response("201 Created", &format!("{{\"Id\":\"{id}\"}}")).into()
         }
         ("POST", path) if path.starts_with("/exec/") => {
-            let printed = path.trim_start_matches("/exec/").split('-').next().unwrap();
+            let output = path.trim_start_matches("/exec/").split('-').next().unwrap();
             let mut bytes = b"HTTP/1.1 200 OK\r\n\
                 Content-Type: application/vnd.docker.raw-stream\r\n\r\n"
                 .to_vec();
-            for (stream, text) in [(1, printed), (2, "!")] {
+            for (stream, text) in [(1, output), (2, "!")] {
                 let length = u8::try_from(text.len()).unwrap();
                 bytes.extend([stream, 0, 0, 0, 0, 0, 0, length]);
                 bytes.extend(text.as_bytes());
@@ -110,8 +110,8 @@ async fn container_exit_code_determines_the_status() {
         ("2", "critical up!"),
         ("137", "critical up!"),
     ] {
-        let report = run(&engine.socket, in_container("web", &["up", code])).await;
-        assert_eq!(summary(&report), expected);
+        let result = run(&engine.socket, in_container("web", &["up", code])).await;
+        assert_eq!(summary(&result), expected);
     }
     let missing = run(&engine.socket, in_container("db", &["up", "0"])).await;
     assert_critical(&missing, "No such container: db");
@@ -120,8 +120,8 @@ async fn container_exit_code_determines_the_status() {
 #[tokio::test]
 async fn without_an_engine_the_check_is_critical() {
     let check = in_container("web", &["true"]);
-    let report = run(Path::new("/no/such/docker.sock"), check).await;
-    assert_critical(&report, "dial unix /no/such/docker.sock");
+    let result = run(Path::new("/no/such/docker.sock"), check).await;
+    assert_critical(&result, "dial unix /no/such/docker.sock");
 }
 
 /// A container in the real engine, removed on drop.
@@ -199,8 +199,8 @@ async fn the_real_engine_runs_programs_in_a_container() {
     assert!(long.output.starts_with(head), "{}", long.output);
     let mut hanging = script("busybox sleep 30");
     hanging.timeout = Duration::from_millis(500);
-    let report = run(socket, hanging).await;
-    assert_eq!(summary(&report), "critical Timed out (500ms) running check");
+    let result = run(socket, hanging).await;
+    assert_eq!(summary(&result), "critical Timed out (500ms) running check");
     let missing = run(socket, in_container("herald-no-such", &["true"])).await;
     assert_critical(&missing, "No such container");
 }

@@ -97,7 +97,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
 #[tokio::test]
 async fn redirects_are_followed_on_the_same_host_and_port_only() {
     let other = Peer::http(None, |_| http_response("200 OK", "should not be requested")).await;
-    let elsewhere = format!("http://{}/", other.address);
+    let other_url = format!("http://{}/", other.address);
     let peer = Peer::http(None, move |request| {
         match request.split(' ').nth(1).unwrap_or_default() {
             "/first" => redirect("/second"),
@@ -106,7 +106,7 @@ async fn redirects_are_followed_on_the_same_host_and_port_only() {
             "/loop" => redirect("/loop"),
             "/metadata" => redirect("http://169.254.169.254/latest"),
             "/file" => redirect("file:///etc/passwd"),
-            _ => redirect(&elsewhere),
+            _ => redirect(&other_url),
         }
     })
     .await;
@@ -123,8 +123,8 @@ async fn redirects_are_followed_on_the_same_host_and_port_only() {
         "stopped after 5 redirects",
     );
     for path in ["/metadata", "/file", "/away"] {
-        let report = check_path(&peer, path).await;
-        assert_critical(&report, "is not followed");
+        let result = check_path(&peer, path).await;
+        assert_critical(&result, "is not followed");
     }
     let mut no_redirects = http(format!("http://{}/first", peer.address));
     no_redirects.disable_redirects = true;
@@ -134,9 +134,9 @@ async fn redirects_are_followed_on_the_same_host_and_port_only() {
 #[tokio::test]
 async fn refused_connection_is_reported() {
     let address = closed_port();
-    let report = run(http(format!("http://{address}/health"))).await;
+    let result = run(http(format!("http://{address}/health"))).await;
     assert_eq!(
-        summary(&report),
+        summary(&result),
         format!(
             "critical Get \"http://{address}/health\": dial tcp {address}: connect: connection refused"
         )
@@ -145,9 +145,9 @@ async fn refused_connection_is_reported() {
 
 #[tokio::test]
 async fn endless_body_is_read_only_up_to_the_output_limit() {
-    let (gone, mut is_gone) = tokio::sync::mpsc::channel(1);
+    let (closed, mut closed_receiver) = tokio::sync::mpsc::channel(1);
     let peer = Peer::start(None, move |mut stream| {
-        let gone = gone.clone();
+        let closed = closed.clone();
         async move {
             read_request(&mut stream).await;
             let head = b"HTTP/1.1 200 OK\r\n\r\n";
@@ -155,16 +155,16 @@ async fn endless_body_is_read_only_up_to_the_output_limit() {
             while sent.is_ok() {
                 sent = stream.write_all(&[b'x'; 8192]).await;
             }
-            let _ = gone.send(()).await;
+            let _ = closed.send(()).await;
         }
     })
     .await;
-    let report = check_path(&peer, "/").await;
-    assert_eq!(report.status, Status::Passing);
-    assert!(report.output.ends_with(&"x".repeat(4_096)));
-    assert!(report.output.len() < 4_200);
+    let result = check_path(&peer, "/").await;
+    assert_eq!(result.status, Status::Passing);
+    assert!(result.output.ends_with(&"x".repeat(4_096)));
+    assert!(result.output.len() < 4_200);
     // The check closes the connection instead of reading to the end.
-    is_gone.recv().await.unwrap();
+    closed_receiver.recv().await.unwrap();
 }
 
 #[tokio::test]
@@ -180,14 +180,14 @@ async fn trickling_body_is_cut_off_at_the_timeout() {
     .await;
     let mut check = http(format!("http://{}/", peer.address));
     check.timeout = Duration::from_millis(1_500);
-    let report = tokio::time::timeout(Duration::from_secs(10), run(check)).await;
-    let report = report.unwrap();
+    let result = tokio::time::timeout(Duration::from_secs(10), run(check)).await;
+    let result = result.unwrap();
     // The status line has decided the result; the output has the part of the body that arrived.
-    assert_eq!(report.status, Status::Passing);
+    assert_eq!(result.status, Status::Passing);
     assert!(
-        report.output.contains("200 OK Output: x"),
+        result.output.contains("200 OK Output: x"),
         "{}",
-        report.output
+        result.output
     );
 }
 
@@ -217,13 +217,13 @@ async fn missing_or_endless_response_head_is_critical() {
         http_response(&format!("500 {}", "x".repeat(30_000)), "")
     })
     .await;
-    let report = check_path(&long_reason, "/").await;
-    assert_critical(&report, "500 xxx");
-    assert!(report.output.len() < 1_000);
+    let result = check_path(&long_reason, "/").await;
+    assert_critical(&result, "500 xxx");
+    assert!(result.output.len() < 1_000);
     let long_redirect = Peer::http(None, |_| redirect(&format!("//{}/", "x".repeat(30_000)))).await;
-    let report = check_path(&long_redirect, "/").await;
-    assert_critical(&report, "redirect to \"//xxx");
-    assert!(report.output.len() <= 4_096);
+    let result = check_path(&long_redirect, "/").await;
+    assert_critical(&result, "redirect to \"//xxx");
+    assert!(result.output.len() <= 4_096);
     let garbage = Peer::http(None, |_| "SSH-2.0-x\r\n".to_owned()).await;
     assert_critical(&check_path(&garbage, "/").await, "Get \"http://");
 }
@@ -242,9 +242,9 @@ mod tls {
         assert_critical(&run(https(&peer)).await, "tls: ");
         let mut insecure = https(&peer);
         insecure.tls_skip_verify = true;
-        let report = run(insecure).await;
-        assert_eq!(report.status, Status::Passing, "{}", report.output);
-        assert!(report.output.ends_with("200 OK Output: secret"));
+        let result = run(insecure).await;
+        assert_eq!(result.status, Status::Passing, "{}", result.output);
+        assert!(result.output.ends_with("200 OK Output: secret"));
     }
 
     #[tokio::test]
@@ -255,8 +255,8 @@ mod tls {
             roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
             ..RunnerConfig::default()
         };
-        let report = run_with(trusting(), https(&peer)).await;
-        assert_critical(&report, "tls: ");
+        let result = run_with(trusting(), https(&peer)).await;
+        assert_critical(&result, "tls: ");
         for (name, status) in [
             ("web.example", Status::Passing),
             ("db.example", Status::Critical),
@@ -264,8 +264,8 @@ mod tls {
         ] {
             let mut named = https(&peer);
             named.tls_server_name = name.to_owned();
-            let report = run_with(trusting(), named).await;
-            assert_eq!(report.status, status, "{name}: {}", report.output);
+            let result = run_with(trusting(), named).await;
+            assert_eq!(result.status, status, "{name}: {}", result.output);
         }
     }
 

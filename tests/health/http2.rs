@@ -133,8 +133,8 @@ async fn grpc_check_over_tls_needs_a_trusted_certificate() {
         roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
         ..RunnerConfig::default()
     };
-    let report = run_with(trusting, check).await;
-    assert_eq!(report.status, Status::Passing, "{}", report.output);
+    let result = run_with(trusting, check).await;
+    assert_eq!(result.status, Status::Passing, "{}", result.output);
 }
 
 #[tokio::test]
@@ -144,8 +144,8 @@ async fn non_grpc_target_is_critical() {
     let refused = run(grpc(closed_port().to_string())).await;
     assert_critical(&refused, "connection refused");
     let identity = Identity::new("web.example", b"http/1.1");
-    let old = Peer::http(Some(&identity), |_| http_response("200 OK", "")).await;
-    let mut check = grpc(old.address.to_string());
+    let http1 = Peer::http(Some(&identity), |_| http_response("200 OK", "")).await;
+    let mut check = grpc(http1.address.to_string());
     (check.grpc_use_tls, check.tls_skip_verify) = (true, true);
     assert_critical(&run(check).await, "tls: ");
 }
@@ -167,8 +167,8 @@ async fn hanging_grpc_server_times_out() {
 #[tokio::test]
 async fn an_http2_server_answers_a_ping() {
     let plain = Peer::start(None, serve_health).await;
-    let report = run(ping(plain.address.to_string(), false)).await;
-    assert_eq!(summary(&report), "passing HTTP2 ping was successful");
+    let result = run(ping(plain.address.to_string(), false)).await;
+    assert_eq!(summary(&result), "passing HTTP2 ping was successful");
     let identity = Identity::new("web.example", b"h2");
     let secured = Peer::start(Some(&identity), serve_health).await;
     let check = ping(secured.address.to_string(), true);
@@ -184,8 +184,8 @@ async fn an_http2_server_answers_a_ping() {
 #[tokio::test]
 async fn h2ping_fails_on_a_non_http2_target() {
     let http = Peer::http(None, |_| http_response("400 Bad Request", "")).await;
-    let report = run(ping(http.address.to_string(), false)).await;
-    assert_critical(&report, "HTTP2 ping failed");
+    let result = run(ping(http.address.to_string(), false)).await;
+    assert_critical(&result, "HTTP2 ping failed");
     let refused = run(ping(closed_port().to_string(), true)).await;
     assert_critical(&refused, "Failed to dial to");
 }

@@ -16,22 +16,22 @@ use herald_health::{
 use herald_types::Status;
 
 /// A stub for checks that are not aliases.
-struct NoProbe;
+struct NoAliases;
 
-impl AliasResolver for NoProbe {
+impl AliasResolver for NoAliases {
     async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
         Err("aliases are not resolved in this test".to_owned())
     }
 }
 
 /// Returns check settings with a timeout long enough for a busy machine.
-fn settings(fill: impl FnOnce(&mut CheckSettings)) -> CheckSettings {
+fn settings(configure: impl FnOnce(&mut CheckSettings)) -> CheckSettings {
     let mut settings = CheckSettings {
         interval: Duration::from_secs(10),
         timeout: Duration::from_secs(20),
         ..CheckSettings::default()
     };
-    fill(&mut settings);
+    configure(&mut settings);
     settings
 }
 
@@ -41,18 +41,16 @@ async fn run(settings: CheckSettings) -> CheckResult {
 }
 
 async fn run_with(config: RunnerConfig, settings: CheckSettings) -> CheckResult {
-    let mechanism = CheckKind::from_settings(settings).unwrap();
-    CheckRunner::new(config)
-        .run(&mechanism, 4_096, &NoProbe)
-        .await
+    let kind = CheckKind::from_settings(settings).unwrap();
+    CheckRunner::new(config).run(&kind, 4_096, &NoAliases).await
 }
 
 /// Formats a report as `status output`.
-fn summary(report: &CheckResult) -> String {
-    format!("{} {}", report.status, report.output)
+fn summary(result: &CheckResult) -> String {
+    format!("{} {}", result.status, result.output)
 }
 
-fn assert_critical(report: &CheckResult, part: &str) {
-    assert_eq!(report.status, Status::Critical, "{}", summary(report));
-    assert!(report.output.contains(part), "{}", summary(report));
+fn assert_critical(result: &CheckResult, fragment: &str) {
+    assert_eq!(result.status, Status::Critical, "{}", summary(result));
+    assert!(result.output.contains(fragment), "{}", summary(result));
 }

@@ -73,9 +73,9 @@ async fn unresponsive_tcp_target_times_out() {
 async fn udp_check_fails_only_on_connection_refused() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
-    let report = run(udp(address.to_string())).await;
+    let result = run(udp(address.to_string())).await;
     assert_eq!(
-        summary(&report),
+        summary(&result),
         format!("passing UDP connect {address}: Success")
     );
     let mut bytes = [0; 16];
@@ -91,10 +91,10 @@ async fn udp_check_fails_only_on_connection_refused() {
 async fn a_udp_peer_that_answers_is_passing() {
     let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = peer.local_addr().unwrap();
-    let answer = async {
+    let respond = async {
         let (_, from) = peer.recv_from(&mut [0; 16]).await.unwrap();
         peer.send_to(b"pong", from).await.unwrap();
     };
-    let (report, ()) = tokio::join!(run(udp(address.to_string())), answer);
-    assert_eq!(report.status, Status::Passing);
+    let (result, ()) = tokio::join!(run(udp(address.to_string())), respond);
+    assert_eq!(result.status, Status::Passing);
 }

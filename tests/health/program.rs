@@ -55,25 +55,25 @@ async fn exit_code_determines_the_status_and_output_is_verbatim() {
 
 #[tokio::test]
 async fn a_program_that_is_missing_is_critical() {
-    let report = run(program(&["/no/such/program"])).await;
+    let result = run(program(&["/no/such/program"])).await;
     assert_eq!(
-        summary(&report),
+        summary(&result),
         "critical fork/exec /no/such/program: no such file or directory"
     );
-    let report = run(program(&["no-such-program-anywhere"])).await;
-    assert_critical(&report, "executable file not found in $PATH");
-    let report = run(program(&["/etc/passwd"])).await;
-    assert_critical(&report, "fork/exec /etc/passwd: permission denied");
+    let result = run(program(&["no-such-program-anywhere"])).await;
+    assert_critical(&result, "executable file not found in $PATH");
+    let result = run(program(&["/etc/passwd"])).await;
+    assert_critical(&result, "fork/exec /etc/passwd: permission denied");
 }
 
 #[tokio::test]
 async fn long_output_is_truncated_to_its_tail() {
-    let report = run(shell("yes x | head -c 100000; echo end; exit 1")).await;
-    assert_eq!(report.status, Status::Warning);
+    let result = run(shell("yes x | head -c 100000; echo end; exit 1")).await;
+    assert_eq!(result.status, Status::Warning);
     let head = "Captured 4096 of 100004 bytes\n...\n";
-    assert!(report.output.starts_with(head), "{}", report.output);
-    assert!(report.output.ends_with("x\nend\n"));
-    assert_eq!(report.output.len(), head.len() + 4_096);
+    assert!(result.output.starts_with(head), "{}", result.output);
+    assert!(result.output.ends_with("x\nend\n"));
+    assert_eq!(result.output.len(), head.len() + 4_096);
 }
 
 #[tokio::test]
@@ -126,8 +126,8 @@ async fn hanging_script_is_killed_with_its_children() {
     );
     let mut check = shell(&script);
     check.timeout = Duration::from_millis(1_500);
-    let (report, ids) = tokio::join!(run(check), wait_for_pids(&file, 3));
-    assert_eq!(summary(&report), "critical Timed out (1.5s) running check");
+    let (result, ids) = tokio::join!(run(check), wait_for_pids(&file, 3));
+    assert_eq!(summary(&result), "critical Timed out (1.5s) running check");
     wait_for_exit(&ids).await;
 }
 
@@ -137,8 +137,8 @@ async fn script_with_endless_output_is_killed_at_the_timeout() {
     let file = directory.0.join("ids");
     let mut check = shell(&format!("echo $$ >{}; exec yes", file.display()));
     check.timeout = Duration::from_secs(1);
-    let report = run(check).await;
-    assert_eq!(summary(&report), "critical Timed out (1s) running check");
+    let result = run(check).await;
+    assert_eq!(summary(&result), "critical Timed out (1s) running check");
     let ids = wait_for_pids(&file, 1).await;
     wait_for_exit(&ids).await;
 }
@@ -149,8 +149,8 @@ async fn background_children_are_not_waited_for() {
     let file = directory.0.join("ids");
     let script = format!("sleep 1000 & echo $! >{}; echo started", file.display());
     let limit = Duration::from_secs(15);
-    let report = tokio::time::timeout(limit, run(shell(&script))).await;
-    assert_eq!(summary(&report.unwrap()), "passing started\n");
+    let result = tokio::time::timeout(limit, run(shell(&script))).await;
+    assert_eq!(summary(&result.unwrap()), "passing started\n");
     for id in wait_for_pids(&file, 1).await {
         assert!(
             is_running(&id),
@@ -168,7 +168,7 @@ async fn cancelled_run_kills_its_script() {
     let check = shell(&format!("echo $$ >{}; sleep 1000; true", file.display()));
     let ids = tokio::select! {
         ids = wait_for_pids(&file, 1) => ids,
-        report = run(check) => panic!("the script exited before it was cancelled: {report:?}"),
+        result = run(check) => panic!("the script exited before it was cancelled: {result:?}"),
     };
     wait_for_exit(&ids).await;
 }
@@ -177,6 +177,6 @@ async fn cancelled_run_kills_its_script() {
 async fn unknown_os_service_is_critical() {
     // The output names the service even if there is no service manager.
     let name = "herald-no-such-service";
-    let report = run(settings(|settings| settings.os_service = name.to_owned())).await;
-    assert_critical(&report, "service \"herald-no-such-service\"");
+    let result = run(settings(|settings| settings.os_service = name.to_owned())).await;
+    assert_critical(&result, "service \"herald-no-such-service\"");
 }

@@ -21,8 +21,8 @@ async fn assert_rejected(node: &Node, path: &str, body: &str, status: u16, text:
         (status, text),
         "{path} {body}"
     );
-    let kind = reply.header("Content-Type");
-    assert_eq!(kind, Some("text/plain; charset=utf-8"), "{path}");
+    let content_type = reply.header("Content-Type");
+    assert_eq!(content_type, Some("text/plain; charset=utf-8"), "{path}");
     assert_eq!(state().await, before, "nothing changes");
 }
 
@@ -224,13 +224,13 @@ mod checks {
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
             .await;
         assert_eq!(node.eligible_count("web"), 0);
-        for (path, status, answered) in [
+        for (path, status, eligible) in [
             ("pass/service:web?note=up", "passing", 1),
             ("fail/service:web?note=up", "critical", 0),
             ("warn/service:web?note=up", "warning", 1),
         ] {
             node.put_ok(&format!("/v1/agent/check/{path}"), "").await;
-            assert_eq!(node.eligible_count("web"), answered, "{path}");
+            assert_eq!(node.eligible_count("web"), eligible, "{path}");
             let expected = (status.to_owned(), "up".to_owned());
             assert_eq!(status_and_output(&node, "service:web").await, expected);
             let health = node.get("/v1/health/checks/web").await.json();
@@ -385,22 +385,22 @@ mod health {
             node.register(json!({"Name": "web", "ID": id, "Check": check}))
                 .await;
         }
-        for (report, status, word) in [
+        for (verb, status, aggregated) in [
             ("pass", 200, "passing"),
             ("warn", 429, "warning"),
             ("fail", 503, "critical"),
         ] {
-            node.put_ok(&format!("/v1/agent/check/{report}/service:w1"), "")
+            node.put_ok(&format!("/v1/agent/check/{verb}/service:w1"), "")
                 .await;
             let by_id = node.get("/v1/agent/health/service/id/w1").await;
             assert_eq!(by_id.status, status);
-            assert_eq!(by_id.json()["AggregatedStatus"], word);
-            assert_eq!(by_id.header("X-Consul-Reason"), Some(word));
+            assert_eq!(by_id.json()["AggregatedStatus"], aggregated);
+            assert_eq!(by_id.header("X-Consul-Reason"), Some(aggregated));
             let by_name = node.get("/v1/agent/health/service/name/WEB").await;
             assert_eq!(by_name.status, status, "the worst instance counts");
             assert_eq!(by_name.json().as_array().unwrap().len(), 2);
             let text = node.get("/v1/agent/health/service/id/w1?format=text").await;
-            assert_eq!((text.status, &*text.text()), (status, word));
+            assert_eq!((text.status, &*text.text()), (status, aggregated));
             assert_eq!(text.header("Content-Type"), Some("text/plain"));
         }
         node.put_ok("/v1/agent/service/maintenance/w1?enable=true", "")

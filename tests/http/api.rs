@@ -97,14 +97,14 @@ mod general_rules {
     #[tokio::test]
     async fn head_answers_like_get_without_a_body() {
         let api = InProcessApi::start().await;
-        let got = get(api.address, "/v1/catalog/nodes").await;
+        let get_reply = get(api.address, "/v1/catalog/nodes").await;
         let head = request(api.address, "HEAD", "/v1/catalog/nodes", &[], "").await;
         assert_eq!(head.status, 200);
         for name in ["Content-Type", "Content-Length", "X-Consul-Index", "Vary"] {
-            assert_eq!(head.header(name), got.header(name), "{name}");
+            assert_eq!(head.header(name), get_reply.header(name), "{name}");
         }
-        let zipped = [("Accept-Encoding", "gzip")];
-        let head = request(api.address, "HEAD", "/v1/catalog/nodes", &zipped, "").await;
+        let accept_gzip = [("Accept-Encoding", "gzip")];
+        let head = request(api.address, "HEAD", "/v1/catalog/nodes", &accept_gzip, "").await;
         assert_eq!((head.status, head.body.len()), (200, 0));
     }
 
@@ -153,9 +153,9 @@ mod general_rules {
         let api = InProcessApi::start().await;
         let reply = get(api.address, "/").await;
         assert_eq!((reply.status, reply.header("Location")), (301, Some("ui/")));
-        let mut without = config();
-        without.ui = false;
-        let api = InProcessApi::start_with(without, false).await;
+        let mut ui_disabled = config();
+        ui_disabled.ui = false;
+        let api = InProcessApi::start_with(ui_disabled, false).await;
         let reply = get(api.address, "/").await;
         assert_eq!((reply.status, reply.text().as_str()), (200, "herald agent"));
         assert_eq!(get(api.address, "/ui/").await.status, 404);
@@ -182,9 +182,9 @@ mod general_rules {
 
     #[tokio::test]
     async fn foreign_host_name_on_loopback_is_rejected() {
-        let mut allowing = config();
-        allowing.allowed_hosts = vec!["proxy.example".to_owned()];
-        let api = InProcessApi::start_with(allowing, false).await;
+        let mut with_allowed_host = config();
+        with_allowed_host.allowed_hosts = vec!["proxy.example".to_owned()];
+        let api = InProcessApi::start_with(with_allowed_host, false).await;
         for (host, status) in [
             ("evil.example", 403),
             ("evil.service.consul", 403),
@@ -554,8 +554,8 @@ mod bad_input {
     }
 
     /// Builds a registration body with extra fields.
-    fn body_with(more: &str) -> String {
-        format!(r#"{{"Node":"a","Address":"10.0.0.1",{more}}}"#)
+    fn body_with(extra_fields: &str) -> String {
+        format!(r#"{{"Node":"a","Address":"10.0.0.1",{extra_fields}}}"#)
     }
 
     #[tokio::test]
@@ -583,7 +583,9 @@ mod bad_input {
 
     #[tokio::test]
     async fn type_and_range_errors_name_field_value_and_limit() {
-        let service = |more: &str| body_with(&format!(r#""Service":{{"Service":"w",{more}}}"#));
+        let service = |extra_fields: &str| {
+            body_with(&format!(r#""Service":{{"Service":"w",{extra_fields}}}"#))
+        };
         let port = "field Service.Port: expected an integer of 0 to 65535, got";
         assert_all_rejected(&[
             (&service(r#""Port":-1"#), &format!("{port} -1")),
@@ -628,7 +630,8 @@ mod bad_input {
     #[tokio::test]
     async fn invalid_registrations_are_rejected() {
         let named = |name: &str| body_with(&format!(r#""Service":{{"Service":"{name}"}}"#));
-        let check = |more: &str| body_with(&format!(r#""Check":{{"Name":"c",{more}}}"#));
+        let check =
+            |extra_fields: &str| body_with(&format!(r#""Check":{{"Name":"c",{extra_fields}}}"#));
         assert_all_rejected(&[
             ("{}", "Must provide node"),
             (

@@ -149,7 +149,7 @@ mod unsupported {
     #[tokio::test]
     async fn unknown_path_is_404_with_a_message() {
         let api = InProcessApi::start().await;
-        for (path, part) in [
+        for (path, fragment) in [
             ("/v1/nope", "not a recognized HTTP API endpoint"),
             ("/v1/kvx", "not a recognized HTTP API endpoint"),
             ("/v1/Catalog/nodes", "not a recognized HTTP API endpoint"),
@@ -159,7 +159,7 @@ mod unsupported {
         ] {
             let reply = get(api.address, path).await;
             assert_eq!(reply.status, 404, "{path}");
-            assert!(reply.text().contains(part), "{path}: {}", reply.text());
+            assert!(reply.text().contains(fragment), "{path}: {}", reply.text());
         }
     }
 }
@@ -201,16 +201,16 @@ mod other_scopes {
                 assert!(reply.text().contains(text), "{}", reply.text());
             }
             let reply = get(api.address, &format!("{path}?peer=other&near=_agent")).await;
-            let found = reply.json();
-            let empty = match &found {
-                Value::Object(found) => found.values().all(Value::is_null),
-                found => *found == json!([]) || found.is_null(),
+            let body = reply.json();
+            let empty = match &body {
+                Value::Object(body) => body.values().all(Value::is_null),
+                body => *body == json!([]) || body.is_null(),
             };
             assert_eq!(reply.status, 200, "{path}");
-            assert!(empty, "{path}: {found}");
-            let here = format!("{path}?datacenter=dc1&dc=dc2&namespace=default");
-            let reply = get(api.address, &here).await;
-            assert_eq!(reply.status, 200, "{here}");
+            assert!(empty, "{path}: {body}");
+            let local_path = format!("{path}?datacenter=dc1&dc=dc2&namespace=default");
+            let reply = get(api.address, &local_path).await;
+            assert_eq!(reply.status, 200, "{local_path}");
         }
     }
 
@@ -245,26 +245,26 @@ mod watches {
             put(api.address, "/v1/catalog/register", &body.to_string()).await;
         };
         add("1", 1).await;
-        let mut last = lists().await;
+        let mut previous = lists().await;
         for (id, port) in [("2", 1), ("3", 1), ("3", 2), ("1", 2), ("4", 1)] {
             add(id, port).await;
-            let now = lists().await;
-            for (now, last) in now.iter().zip(&last) {
-                assert_ne!(now, last, "{id} {port}");
+            let current = lists().await;
+            for (current, previous) in current.iter().zip(&previous) {
+                assert_ne!(current, previous, "{id} {port}");
             }
             // An identical registration leaves the list unchanged.
             add(id, port).await;
-            assert_eq!(lists().await, now);
-            last = now;
+            assert_eq!(lists().await, current);
+            previous = current;
         }
         for id in ["4", "2"] {
             let body = json!({"Node": id, "ServiceID": id}).to_string();
             put(api.address, "/v1/catalog/deregister", &body).await;
-            let now = lists().await;
-            for (now, last) in now.iter().zip(&last) {
-                assert_ne!(now, last, "without {id}");
+            let current = lists().await;
+            for (current, previous) in current.iter().zip(&previous) {
+                assert_ne!(current, previous, "without {id}");
             }
-            last = now;
+            previous = current;
         }
     }
 

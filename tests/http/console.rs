@@ -49,9 +49,11 @@ async fn read(agent: &TestAgent, path: &str) -> Value {
 /// Masks each timestamp with `T`s.
 fn mask_times(text: &str) -> String {
     let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
-    let masked = time.replace_all(text, |found: &regex::Captures<'_>| match found.get(1) {
-        Some(_) => "T".to_owned(),
-        None => "T".repeat(found[0].len()),
+    let masked = time.replace_all(text, |captures: &regex::Captures<'_>| {
+        match captures.get(1) {
+            Some(_) => "T".to_owned(),
+            None => "T".repeat(captures[0].len()),
+        }
     });
     masked.into_owned()
 }
@@ -70,15 +72,15 @@ async fn overview_counts_instances_and_groups_faults() {
         json!({"Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
                "Services": [{"Name": service, "Instances": instances}], "More": 0})
     };
-    let mut of_node = cause("node", "Node c does not answer", "critical", "web", 1);
-    of_node["Node"] = json!("c");
+    let mut node_cause = cause("node", "Node c does not answer", "critical", "web", 1);
+    node_cause["Node"] = json!("c");
     let expected = json!({
         "Headline": "db is down", "Status": "critical", "Voters": {"Alive": 1, "All": 1},
         "Services": {"All": 4, "Down": 1, "Degraded": 1}, "Nodes": {"All": 4, "Down": 1},
         "Instances": {"All": 7, "Up": 4, "Troubled": 4, "Maintenance": 0},
         "Causes": [
             cause("output", "dial tcp …: refused", "critical", "db", 2),
-            of_node,
+            node_cause,
             cause("output", "disk 91 % full", "warning", "web", 1),
         ],
         "Troubled": [
@@ -115,8 +117,8 @@ async fn service_downtime_starts_at_its_first_fault() {
     agent
         .register_in_catalog(instance("db", "a", "critical", "refused"))
         .await;
-    let (before, then) = (troubled().await, herald_base::clock::timestamp());
-    eventually(async || herald_base::clock::timestamp() > then).await;
+    let (before, timestamp) = (troubled().await, herald_base::clock::timestamp());
+    eventually(async || herald_base::clock::timestamp() > timestamp).await;
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
     agent
         .register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead}))
@@ -283,8 +285,11 @@ TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  c
     run_cli(&agent, "history -until=1h -format=json")
         .await
         .assert_output(0, "[]\n", "");
-    let cut = run_cli(&agent, "history -limit=1").await;
-    assert_eq!(cut.err, "Showing the newest 1; raise -limit to see more.\n");
+    let limited = run_cli(&agent, "history -limit=1").await;
+    assert_eq!(
+        limited.err,
+        "Showing the newest 1; raise -limit to see more.\n"
+    );
 }
 
 #[tokio::test]
@@ -297,12 +302,15 @@ async fn assets_have_csp_etag_and_compression() {
     let policy = page.header("Content-Security-Policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"));
     let plain = fetch("/a/b/pages/keys.js", &[]).await;
-    let zipped = fetch("/a/b/pages/keys.js", &[("Accept-Encoding", "gzip")]).await;
-    let unzipped = std::io::read_to_string(flate2::read::GzDecoder::new(&zipped.body[..]));
+    let gzipped = fetch("/a/b/pages/keys.js", &[("Accept-Encoding", "gzip")]).await;
+    let unzipped = std::io::read_to_string(flate2::read::GzDecoder::new(&gzipped.body[..]));
     assert_eq!(unzipped.unwrap(), plain.text());
-    let known = [("If-None-Match", plain.header("ETag").unwrap())];
-    assert_eq!(fetch("/a/b/pages/keys.js", &known).await.status, 304);
-    assert_eq!(fetch("/a/b/main.js", &known).await.status, 200);
+    let if_none_match = [("If-None-Match", plain.header("ETag").unwrap())];
+    assert_eq!(
+        fetch("/a/b/pages/keys.js", &if_none_match).await.status,
+        304
+    );
+    assert_eq!(fetch("/a/b/main.js", &if_none_match).await.status, 200);
     assert_eq!(fetch("/ui/", &[]).await.status, 404);
     for (path, target) in [
         ("/", "a/b/"),

@@ -29,18 +29,21 @@ fn coordinate_at(node: &str, seconds: impl Into<Value>) -> Value {
         "Vec": [seconds, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.00001}})
 }
 
-async fn update_coordinate(address: SocketAddr, location: &Value) -> Reply {
-    put(address, "/v1/coordinate/update", &location.to_string()).await
+async fn update_coordinate(address: SocketAddr, coordinate: &Value) -> Reply {
+    put(address, "/v1/coordinate/update", &coordinate.to_string()).await
 }
 
 /// Updates a node's coordinate and waits until it is visible.
-async fn update_and_wait(address: SocketAddr, location: &Value) {
-    let reply = update_coordinate(address, location).await;
+async fn update_and_wait(address: SocketAddr, coordinate: &Value) {
+    let reply = update_coordinate(address, coordinate).await;
     assert_eq!((reply.status, reply.body.len()), (200, 0));
-    let path = format!("/v1/coordinate/node/{}", location["Node"].as_str().unwrap());
+    let path = format!(
+        "/v1/coordinate/node/{}",
+        coordinate["Node"].as_str().unwrap()
+    );
     eventually(async || {
         let reply = get(address, &path).await;
-        reply.status == 200 && reply.json()[0] == *location
+        reply.status == 200 && reply.json()[0] == *coordinate
     })
     .await;
 }
@@ -63,21 +66,21 @@ mod coordinate {
     #[tokio::test]
     async fn coordinate_is_returned_as_it_was_written() {
         let api = InProcessApi::start().await;
-        let none = get(api.address, "/v1/coordinate/nodes").await;
-        assert_eq!((none.status, none.text().as_str()), (200, "[]"));
+        let empty = get(api.address, "/v1/coordinate/nodes").await;
+        assert_eq!((empty.status, empty.text().as_str()), (200, "[]"));
         register(api.address, "K1", "passing").await;
         update_and_wait(api.address, &coordinate_at("K1", 0)).await;
-        let shown = "[{\"Node\":\"K1\",\"Segment\":\"\",\"Coord\":{\"Vec\":[0,0,0,0,0,0,0,0],\
+        let expected = "[{\"Node\":\"K1\",\"Segment\":\"\",\"Coord\":{\"Vec\":[0,0,0,0,0,0,0,0],\
                      \"Error\":1.5,\"Adjustment\":0,\"Height\":0.00001}}]";
         for path in ["nodes", "node/K1", "node/k1", "nodes?segment="] {
             let reply = get(api.address, &format!("/v1/coordinate/{path}")).await;
-            assert_eq!(reply.text(), shown, "{path}");
+            assert_eq!(reply.text(), expected, "{path}");
             assert!(reply.index() > 1);
             assert_eq!(reply.header("X-Consul-Knownleader"), Some("true"));
             assert_eq!(reply.header("X-Consul-Effective-Consistency"), None);
         }
-        let elsewhere = get(api.address, "/v1/coordinate/nodes?segment=x").await;
-        assert_eq!(elsewhere.text(), "[]");
+        let other_segment = get(api.address, "/v1/coordinate/nodes?segment=x").await;
+        assert_eq!(other_segment.text(), "[]");
     }
 
     #[tokio::test]
@@ -134,10 +137,10 @@ mod coordinate {
         let api = four_nodes().await;
         let before = get(api.address, "/v1/coordinate/nodes").await.index();
         let nodes = get(api.address, "/v1/catalog/nodes").await;
-        let of_b = get(api.address, "/v1/coordinate/node/b").await.index();
+        let index_of_b = get(api.address, "/v1/coordinate/node/b").await.index();
         let mut waiting = Connection::open(api.address).await;
         let request = format!(
-            "GET /v1/coordinate/node/b?index={of_b}&wait=60s HTTP/1.1\r\nHost: localhost\r\n\r\n"
+            "GET /v1/coordinate/node/b?index={index_of_b}&wait=60s HTTP/1.1\r\nHost: localhost\r\n\r\n"
         );
         waiting.send(request.as_bytes()).await;
         update_and_wait(api.address, &coordinate_at("a", 0.6)).await;
@@ -146,7 +149,7 @@ mod coordinate {
         update_and_wait(api.address, &coordinate_at("b", 0.7)).await;
         let woken = waiting.reply().await.unwrap();
         assert_eq!(woken.json()[0], coordinate_at("b", 0.7));
-        assert!(woken.index() > of_b);
+        assert!(woken.index() > index_of_b);
         let after = get(api.address, "/v1/catalog/nodes").await;
         assert_eq!((after.index(), after.body), (nodes.index(), nodes.body));
     }
@@ -155,12 +158,12 @@ mod coordinate {
     async fn coordinate_is_removed_with_its_node() {
         let api = four_nodes().await;
         put(api.address, "/v1/catalog/deregister", r#"{"Node":"b"}"#).await;
-        let left = get(api.address, "/v1/coordinate/nodes").await.json();
-        let names: Vec<_> = left
+        let remaining = get(api.address, "/v1/coordinate/nodes").await.json();
+        let names: Vec<_> = remaining
             .as_array()
             .unwrap()
             .iter()
-            .map(|l| &l["Node"])
+            .map(|row| &row["Node"])
             .collect();
         assert_eq!(names, ["a", "d"]);
         assert_eq!(get(api.address, "/v1/coordinate/node/b").await.status, 404);

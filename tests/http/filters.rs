@@ -47,8 +47,12 @@ async fn populate(address: SocketAddr) {
 }
 
 async fn get_filtered(address: SocketAddr, path: &str, filter: &str) -> Reply {
-    let mark = if path.contains('?') { '&' } else { '?' };
-    get(address, &format!("{path}{mark}filter={}", encode(filter))).await
+    let separator = if path.contains('?') { '&' } else { '?' };
+    get(
+        address,
+        &format!("{path}{separator}filter={}", encode(filter)),
+    )
+    .await
 }
 
 /// Returns the field at `pointer` of each row.
@@ -147,17 +151,13 @@ async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
         ),
     ] {
         let reply = get_filtered(api.address, path, filter).await;
-        let mut body_json = reply.json();
+        let mut body = reply.json();
         // The order of tags depends on the order of changes.
-        for tags in body_json.as_object_mut().unwrap().values_mut() {
+        for tags in body.as_object_mut().unwrap().values_mut() {
             let tags = tags.as_array_mut().unwrap();
             tags.sort_by_key(ToString::to_string);
         }
-        assert_eq!(
-            (reply.status, body_json),
-            (200, expected),
-            "{path} {filter}"
-        );
+        assert_eq!((reply.status, body), (200, expected), "{path} {filter}");
     }
 }
 
@@ -166,16 +166,16 @@ async fn node_services_are_filtered_without_dropping_the_node() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
     let reply = get_filtered(api.address, "/v1/catalog/node/n-a", "Port == 5432").await;
-    let body_json = reply.json();
-    assert_eq!(body_json["Node"]["Node"], json!("n-a"));
-    let ids: Vec<_> = body_json["Services"].as_object().unwrap().keys().collect();
+    let body = reply.json();
+    assert_eq!(body["Node"]["Node"], json!("n-a"));
+    let ids: Vec<_> = body["Services"].as_object().unwrap().keys().collect();
     assert_eq!(ids, ["db-1"]);
 
     let path = "/v1/catalog/node-services/n-a";
     let reply = get_filtered(api.address, path, "Service == web").await;
-    let body_json = reply.json();
-    assert_eq!(body_json["Services"].as_array().unwrap().len(), 1);
-    assert_eq!(body_json["Services"][0]["ID"], json!("web-v1"));
+    let body = reply.json();
+    assert_eq!(body["Services"].as_array().unwrap().len(), 1);
+    assert_eq!(body["Services"][0]["ID"], json!("web-v1"));
     let reply = get_filtered(api.address, path, "Service == nothing").await;
     assert_eq!(reply.json()["Services"], json!([]));
     assert_eq!(reply.json()["Node"]["Node"], json!("n-a"));

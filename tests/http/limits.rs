@@ -9,9 +9,9 @@ use crate::support::cluster::{TestCluster, wait_until};
 use crate::support::http::{Connection, get, put};
 use crate::support::in_process::{InProcessApi, config};
 
-async fn start_with_limits(change: impl FnOnce(&mut Config)) -> InProcessApi {
+async fn start_with_limits(configure: impl FnOnce(&mut Config)) -> InProcessApi {
     let mut config = config();
-    change(&mut config);
+    configure(&mut config);
     InProcessApi::start_with(config, false).await
 }
 

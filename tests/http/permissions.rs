@@ -36,13 +36,13 @@ impl Authorizer for Tokens {
 fn paths() -> Vec<String> {
     let route = Regex::new(r#"\.(?:read|write|methods)(_below)?\(\s*"(/v1/[^"]*)""#).unwrap();
     let mut paths = Vec::new();
-    let folders = ["", "endpoints", "endpoints/agent"];
-    for text in folders
+    let directories = ["", "endpoints", "endpoints/agent"];
+    for text in directories
         .iter()
-        .flat_map(|folder| sources(&format!("crates/http/src/{folder}")))
+        .flat_map(|directory| sources(&format!("crates/http/src/{directory}")))
     {
-        for found in route.captures_iter(&text) {
-            paths.push(found[2].to_owned() + found.get(1).map_or("", |_| "x"));
+        for captures in route.captures_iter(&text) {
+            paths.push(captures[2].to_owned() + captures.get(1).map_or("", |_| "x"));
         }
     }
     assert!(paths.len() >= 50, "{paths:?}");
@@ -92,7 +92,7 @@ async fn blocking_query_is_rejected_if_its_token_is_revoked_meanwhile() {
         tokens.revoked.store(true, SeqCst);
         put(api.address, "/v1/catalog/register?token=root", BODY).await
     };
-    let poll = get(api.address, "/v1/catalog/nodes?index=1&token=guest");
-    let (poll, write) = tokio::join!(poll, revoke);
-    assert_eq!((poll.status, write.status), (403, 200));
+    let blocking_query = get(api.address, "/v1/catalog/nodes?index=1&token=guest");
+    let (blocking_query, write) = tokio::join!(blocking_query, revoke);
+    assert_eq!((blocking_query.status, write.status), (403, 200));
 }

@@ -24,7 +24,7 @@ async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
     let (groups, name) = (groups(agent, query).await, format!("__meta_consul_{name}"));
     let values = groups
         .iter()
-        .map(|it| it["labels"][&name].as_str().unwrap());
+        .map(|group| group["labels"][&name].as_str().unwrap());
     values.collect::<Vec<_>>().join(" ")
 }
 
@@ -147,6 +147,6 @@ async fn bad_parameters_are_rejected() {
         assert_eq!(reply.status, 400, "{query}");
         assert!(reply.text().contains(reason), "{query}: {}", reply.text());
     }
-    let written = put(agent.http_address(), "/v1/prometheus/sd", "").await;
-    assert_eq!(written.status, 405);
+    let put_reply = put(agent.http_address(), "/v1/prometheus/sd", "").await;
+    assert_eq!(put_reply.status, 405);
 }

@@ -89,10 +89,10 @@ async fn query_crud_works_on_server_and_client() {
     for agent in [&server, &client] {
         let empty = read(agent, "").await;
         assert_eq!(empty.json(), json!([]));
-        let waiting = format!("?index={}", empty.index());
+        let blocking_path = format!("?index={}", empty.index());
         let failover = json!({"Targets": [{"Datacenter": "dc9"}]});
         let query = db_query("One", json!({"Tags": [], "Failover": failover}));
-        let (listed, id) = tokio::join!(read(agent, &waiting), create(agent, query));
+        let (listed, id) = tokio::join!(read(agent, &blocking_path), create(agent, query));
         let mut expected_query = json!({
             "ID": id, "Name": "One", "Session": "", "Token": "", "DNS": {"TTL": ""},
             "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},
@@ -160,10 +160,10 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
     ] {
         let id = create(&server, db_query(name, conditions)).await;
         for agent in [&server, &client] {
-            let mut found = ports(&read(agent, &format!("/{name}/execute")).await);
-            found.sort_unstable();
+            let mut actual = ports(&read(agent, &format!("/{name}/execute")).await);
+            actual.sort_unstable();
             assert!(
-                found
+                actual
                     .into_iter()
                     .eq(expected.iter().map(|port| u64::from(*port))),
                 "{name}"
@@ -171,11 +171,11 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
             let services = agent.query(&format!("_{name}._tcp.query.consul SRV")).await;
             assert_eq!(services.ports(), expected, "{name}");
             let addresses = agent.query(&format!("{id}.query.dc1.consul A")).await;
-            let wanted: Vec<_> = expected
+            let expected_addresses: Vec<_> = expected
                 .iter()
                 .map(|number| format!("10.0.0.{number}"))
                 .collect();
-            assert_eq!(addresses.data(), wanted, "{name}");
+            assert_eq!(addresses.data(), expected_addresses, "{name}");
             assert_eq!(
                 addresses.code() == ResponseCode::NXDomain,
                 expected.is_empty(),
@@ -265,7 +265,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
                 .targets();
             let nodes: Vec<_> = targets
                 .iter()
-                .map(|it| it.to_string()[..2].to_owned())
+                .map(|target| target.to_string()[..2].to_owned())
                 .collect();
             assert!(nodes.join(" ").starts_with(first), "{name}: {nodes:?}");
         }
@@ -316,21 +316,21 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
     }
     let by_id = read(&server, &format!("/{id}/execute")).await;
     assert!(by_id.status == 400 && by_id.text().ends_with("not by ID"));
-    let why = get(
+    let explanation = get(
         server.http_address(),
         "/v1/dns/explain?name=geo-db-eu.query.consul",
     )
     .await
     .json();
     assert_eq!(
-        why["Meaning"],
+        explanation["Meaning"],
         r#"instances of service "db" that the query "geo-db-eu" selects: 2"#
     );
     assert_eq!(
-        why["TTL"],
+        explanation["TTL"],
         json!({"Seconds": 60, "Source": "DNS.TTL of the query"})
     );
-    assert_eq!(why["Answers"][0]["Records"], 2);
+    assert_eq!(explanation["Answers"][0]["Records"], 2);
     let metrics = get(server.http_address(), "/v1/agent/metrics?format=prometheus").await;
     assert!(metrics.text().contains("\nherald_prepared_queries 3"));
     server.stop().await;

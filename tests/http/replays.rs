@@ -22,8 +22,10 @@ fn watch(address: SocketAddr, path: String) -> BlockingQuery {
 }
 
 async fn await_wakeup(waiting: BlockingQuery) -> Reply {
-    let answer = tokio::time::timeout(Duration::from_secs(30), waiting).await;
-    answer.expect("a change wakes the blocking query").unwrap()
+    let response = tokio::time::timeout(Duration::from_secs(30), waiting).await;
+    response
+        .expect("a change wakes the blocking query")
+        .unwrap()
 }
 
 fn web(id: &str, tags: &[&str]) -> Value {
@@ -51,8 +53,8 @@ mod prometheus {
     #[tokio::test]
     async fn reads_the_datacenter_first() {
         let agent = TestAgent::start_registered().await;
-        let me = get(agent.http_address(), "/v1/agent/self").await.json();
-        assert_eq!(me["Config"]["Datacenter"], "dc1");
+        let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
+        assert_eq!(agent_self["Config"]["Datacenter"], "dc1");
         agent.stop().await;
     }
 
@@ -105,13 +107,13 @@ mod prometheus {
         let path = "/v1/health/service/web?stale=&tag=metrics&tag=v1";
         let first = get(agent.http_address(), path).await;
         let start = monotonic();
-        let again = format!("{path}&index={}&wait=1600ms", first.index());
-        let again = get(agent.http_address(), &again).await;
+        let second = format!("{path}&index={}&wait=1600ms", first.index());
+        let second = get(agent.http_address(), &second).await;
         // Prometheus times out 15 s after the wait, so the jitter of at most wait/16 must fit in
         // that.
         assert!(start.elapsed() >= Duration::from_millis(1_600));
         assert!(start.elapsed() < Duration::from_millis(1_600 + 15_000));
-        assert_eq!((again.index(), &again.body), (first.index(), &first.body));
+        assert_eq!((second.index(), &second.body), (first.index(), &first.body));
         agent.stop().await;
     }
 
@@ -119,12 +121,12 @@ mod prometheus {
     async fn parses_last_contact_and_known_leader() {
         let agent = TestAgent::start_registered().await;
         let reply = get(agent.http_address(), SERVICES).await;
-        let contact: u64 = reply
+        let last_contact: u64 = reply
             .header("X-Consul-LastContact")
             .unwrap()
             .parse()
             .unwrap();
-        assert_eq!(contact, 0);
+        assert_eq!(last_contact, 0);
         assert_eq!(reply.header("X-Consul-KnownLeader"), Some("true"));
         agent.stop().await;
     }
@@ -238,13 +240,13 @@ mod spring_cloud {
         let address = agent.http_address();
         let mut check = ttl();
         // No release since 1.1 has this key, so it is rejected even when it is null.
-        let refused = put(
+        let rejected = put(
             address,
             "/v1/agent/service/register",
             &registration(&check).to_string(),
         )
         .await;
-        assert_eq!(refused.status, 400, "{}", refused.text());
+        assert_eq!(rejected.status, 400, "{}", rejected.text());
         check.as_object_mut().unwrap().remove("Script");
         let path = "/v1/agent/service/register?token=";
         let reply = put(address, path, &registration(&check).to_string()).await;
@@ -254,25 +256,25 @@ mod spring_cloud {
             "{}",
             reply.text()
         );
-        let beat = put(
+        let heartbeat = put(
             address,
             "/v1/agent/check/pass/service:orders-8080?note=",
             "",
         )
         .await;
-        assert_eq!(beat.status, 200);
+        assert_eq!(heartbeat.status, 200);
         let healthy = "/v1/health/service/orders?passing=true&tag=&token=&dc=";
         assert_eq!(ids(&get(address, healthy).await), ["orders-8080"]);
-        let gone = put(
+        let deregistered = put(
             address,
             "/v1/agent/service/deregister/orders-8080?token=",
             "",
         )
         .await;
-        assert_eq!(gone.status, 200);
+        assert_eq!(deregistered.status, 200);
         // It registers again on 404 and 500 only.
-        let beat = put(address, "/v1/agent/check/pass/service:orders-8080", "").await;
-        assert_eq!(beat.status, 404);
+        let heartbeat = put(address, "/v1/agent/check/pass/service:orders-8080", "").await;
+        assert_eq!(heartbeat.status, 404);
         agent.stop().await;
     }
 
@@ -299,18 +301,19 @@ mod spring_cloud {
         check.as_object_mut().unwrap().remove("Script");
         agent.register(registration(&check)).await;
         let path = "/v1/agent/service/maintenance/orders-8080?enable=";
-        let modes = async || {
+        let maintenance_statuses = async || {
             let checks = get(address, "/v1/health/checks/orders").await.json();
             let checks = checks.as_array().unwrap().iter();
-            let modes = checks.filter(|check| check["Name"] == "Service Maintenance Mode");
-            modes
+            let maintenance_statuses =
+                checks.filter(|check| check["Name"] == "Service Maintenance Mode");
+            maintenance_statuses
                 .map(|check| check["Status"].clone())
                 .collect::<Vec<_>>()
         };
         assert_eq!(put(address, &format!("{path}true"), "").await.status, 200);
-        assert_eq!(modes().await, ["critical"]);
+        assert_eq!(maintenance_statuses().await, ["critical"]);
         assert_eq!(put(address, &format!("{path}false"), "").await.status, 200);
-        assert!(modes().await.is_empty());
+        assert!(maintenance_statuses().await.is_empty());
         agent.stop().await;
     }
 
@@ -333,8 +336,8 @@ mod spring_cloud {
         assert!(await_wakeup(waiting).await.json().get("web").is_some());
         let leader = get(address, "/v1/status/leader").await.json();
         assert!(leader.as_str().unwrap().parse::<SocketAddr>().is_ok());
-        let me = get(address, "/v1/agent/self").await.json();
-        assert_eq!(me["Config"]["NodeName"], "n1");
+        let agent_self = get(address, "/v1/agent/self").await.json();
+        assert_eq!(agent_self["Config"]["NodeName"], "n1");
         agent.stop().await;
     }
 }
@@ -374,14 +377,14 @@ mod consul_template {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let current = get(address, "/v1/catalog/nodes?stale=").await;
-        let ahead = current.index() + 1_000;
+        let future_index = current.index() + 1_000;
         let start = monotonic();
-        let path = format!("/v1/catalog/nodes?stale=&index={ahead}&wait=800ms");
+        let path = format!("/v1/catalog/nodes?stale=&index={future_index}&wait=800ms");
         let reply = get(address, &path).await;
         // A query with a future index waits at most a second, then returns the lower, current
         // index.
         assert!(start.elapsed() >= Duration::from_millis(800));
-        assert!(reply.index() < ahead);
+        assert!(reply.index() < future_index);
         agent.stop().await;
     }
 
@@ -396,8 +399,8 @@ mod consul_template {
 
         let datacenters = get(address, "/v1/catalog/datacenters").await.json();
         assert_eq!(datacenters, json!(["dc1"]));
-        let me = get(address, "/v1/agent/self").await.json();
-        assert_eq!(me["Config"]["NodeName"], "n1");
+        let agent_self = get(address, "/v1/agent/self").await.json();
+        assert_eq!(agent_self["Config"]["NodeName"], "n1");
         agent.stop().await;
     }
 }

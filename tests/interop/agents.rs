@@ -45,7 +45,7 @@ pub(super) trait Agent {
 
 /// Waits at most 30 s until `agent` sees `name` with this status.
 pub(super) async fn wait_for_status(agent: &impl Agent, name: &str, status: &str) {
-    let waited = tokio::time::timeout(Duration::from_secs(30), async {
+    let result = tokio::time::timeout(Duration::from_secs(30), async {
         loop {
             if agent
                 .statuses()
@@ -58,19 +58,19 @@ pub(super) async fn wait_for_status(agent: &impl Agent, name: &str, status: &str
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let in_time = waited.await.is_ok();
+    let in_time = result.await.is_ok();
     let actual = agent.statuses().await;
     assert!(in_time, "{name} is not {status} but {actual:?}");
 }
 
 /// Waits at most 30 s until `agent` no longer knows `name`.
 pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
-    let waited = tokio::time::timeout(Duration::from_secs(30), async {
+    let result = tokio::time::timeout(Duration::from_secs(30), async {
         while agent.statuses().await.contains_key(name) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let in_time = waited.await.is_ok();
+    let in_time = result.await.is_ok();
     let actual = agent.statuses().await;
     assert!(in_time, "{name} is still known: {actual:?}");
 }
@@ -80,14 +80,14 @@ pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
 /// `herald` provoke.
 pub(super) async fn wait_until_persisted(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
-    let waited = tokio::time::timeout(Duration::from_secs(30), async {
+    let result = tokio::time::timeout(Duration::from_secs(30), async {
         while !std::fs::read_to_string(agent.snapshot()).is_ok_and(|text| text.contains(&line)) {
             let fired = http::put(herald.http(), "/v1/event/fire/news", "").await;
             assert_eq!(fired.status, 200, "{}", fired.text());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    waited.await.expect("the member is persisted within 30 s");
+    result.await.expect("the member is persisted within 30 s");
 }
 
 /// A herald or Consul agent with its HTTP API on port 8500.
@@ -159,13 +159,13 @@ impl HttpAgent {
     }
 
     async fn wait_until_ready(&self) {
-        let waited = tokio::time::timeout(Duration::from_secs(30), async {
+        let result = tokio::time::timeout(Duration::from_secs(30), async {
             while tokio::net::TcpStream::connect(self.http()).await.is_err() {
                 assert!(self.process.is_running(), "the agent has exited");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        waited.await.expect("the agent responds within 30 s");
+        result.await.expect("the agent responds within 30 s");
     }
 
     /// Returns the address of the HTTP API.
@@ -216,12 +216,12 @@ impl HttpAgent {
 
     /// Waits until the agent reports a leader, which in these tests is the agent itself.
     pub(super) async fn wait_for_leader(&self) {
-        let waited = tokio::time::timeout(Duration::from_secs(30), async {
+        let result = tokio::time::timeout(Duration::from_secs(30), async {
             while self.get("/v1/status/leader").await.text().len() < 5 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
-        waited.await.expect("a leader is elected within 30 s");
+        result.await.expect("a leader is elected within 30 s");
     }
 }
 
@@ -229,14 +229,17 @@ impl Agent for HttpAgent {
     async fn statuses(&self) -> Statuses {
         let members = self.get("/v1/agent/members").await.json();
         let members = members.as_array().unwrap().iter().map(|member| {
-            let word = match member["Status"].as_u64().unwrap() {
+            let status = match member["Status"].as_u64().unwrap() {
                 0 => "none",
                 1 => "alive",
                 2 => "leaving",
                 3 => "left",
                 _ => "failed",
             };
-            (member["Name"].as_str().unwrap().to_owned(), word.to_owned())
+            (
+                member["Name"].as_str().unwrap().to_owned(),
+                status.to_owned(),
+            )
         });
         members.collect()
     }
@@ -288,13 +291,13 @@ impl SerfAgent {
     }
 
     async fn wait_until_ready(&self) {
-        let waited = tokio::time::timeout(Duration::from_secs(30), async {
+        let result = tokio::time::timeout(Duration::from_secs(30), async {
             while self.run(&["members"], &[]).await.code != 0 {
                 assert!(self.process.is_running(), "the agent has exited");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        waited.await.expect("the agent responds within 30 s");
+        result.await.expect("the agent responds within 30 s");
     }
 
     /// Runs a serf command against the agent. The second list holds arguments that need not be

@@ -87,20 +87,20 @@ async fn herald_client_registrations_reach_a_consul_server() {
         "status/peers",
     ] {
         eventually(async || {
-            let (expected, found) = get_from_both(&server, &client, path).await;
-            let equal = normalised(expected.json()) == normalised(found.json())
-                && expected.header("X-Consul-Index") == found.header("X-Consul-Index");
+            let (expected, actual) = get_from_both(&server, &client, path).await;
+            let equal = normalised(expected.json()) == normalised(actual.json())
+                && expected.header("X-Consul-Index") == actual.header("X-Consul-Index");
             if !equal {
-                eprintln!("{path}: {}\n{}", expected.text(), found.text());
+                eprintln!("{path}: {}\n{}", expected.text(), actual.text());
             }
             equal
         })
         .await;
     }
-    let gone = client
+    let deregistered = client
         .put("/v1/agent/service/deregister/web", &Value::Null)
         .await;
-    assert_eq!(gone.status, 200, "{}", gone.text());
+    assert_eq!(deregistered.status, 200, "{}", deregistered.text());
     eventually(async || server.get("/v1/catalog/service/web").await.json() == json!([])).await;
     let left = client.run(&["leave"]).await;
     assert_eq!(left.code, 0, "{}", left.err);
@@ -137,10 +137,13 @@ async fn herald_client_blocks_on_a_consul_server_and_forwards_its_errors() {
     let text = rejected.text();
     let prefix = "rpc error making call: failed inserting check: Missing service registration";
     assert!(text.starts_with(prefix), "{text}");
-    let gone = client
+    let deregistered = client
         .put("/v1/catalog/deregister", &json!({"Node": "x"}))
         .await;
-    assert_eq!((gone.status, gone.text().trim()), (200, "true"));
+    assert_eq!(
+        (deregistered.status, deregistered.text().trim()),
+        (200, "true")
+    );
     assert!(!server.has_node("x").await);
 }
 
@@ -175,14 +178,14 @@ async fn herald_client_filters_rows_where_a_consul_server_cannot() {
         );
     }
     let path = "/v1/catalog/services?filter=Node==a";
-    let mut seen = client.get(path).await;
-    assert_eq!(seen.json(), json!({"web": ["a"]}));
+    let mut latest = client.get(path).await;
+    assert_eq!(latest.json(), json!({"web": ["a"]}));
     let watch = async {
         // The agents' own registrations may also wake the query.
-        while seen.json()["db"].is_null() {
-            let index = seen.index();
-            seen = client.get(&format!("{path}&index={index}")).await;
-            assert!(seen.index() > index);
+        while latest.json()["db"].is_null() {
+            let index = latest.index();
+            latest = client.get(&format!("{path}&index={index}")).await;
+            assert!(latest.index() > index);
         }
     };
     tokio::join!(watch, register("a", "db", "passing"));
@@ -216,28 +219,35 @@ async fn console_data_matches_consul_and_the_overview_is_live() {
         "node/none",
         "node/",
     ] {
-        let (theirs, ours) = get_from_both(&server, &client, &format!("internal/ui/{path}")).await;
+        let (consul_reply, herald_reply) =
+            get_from_both(&server, &client, &format!("internal/ui/{path}")).await;
         assert_eq!(
-            (ours.status, ours.text()),
-            (theirs.status, theirs.text()),
+            (herald_reply.status, herald_reply.text()),
+            (consul_reply.status, consul_reply.text()),
             "{path}"
         );
     }
     eventually(async || {
-        let (theirs, ours) = get_from_both(&server, &client, "internal/ui/nodes").await;
-        normalised(theirs.json()) == normalised(ours.json())
+        let (consul_reply, herald_reply) =
+            get_from_both(&server, &client, "internal/ui/nodes").await;
+        normalised(consul_reply.json()) == normalised(herald_reply.json())
     })
     .await;
 
     let path = "/v1/internal/ui/overview";
-    let mut seen = client.get(path).await;
+    let mut latest = client.get(path).await;
     assert_eq!(
-        (&seen.json()["Leader"], &seen.json()["Troubled"][0]["Up"]),
+        (
+            &latest.json()["Leader"],
+            &latest.json()["Troubled"][0]["Up"]
+        ),
         (&json!("s"), &json!(2))
     );
     let watch = async {
-        while seen.json()["Troubled"][0]["Up"] != 1 {
-            seen = client.get(&format!("{path}?index={}", seen.index())).await;
+        while latest.json()["Troubled"][0]["Up"] != 1 {
+            latest = client
+                .get(&format!("{path}?index={}", latest.index()))
+                .await;
         }
     };
     tokio::join!(watch, register(instance("web", "a", "critical", "refused")));

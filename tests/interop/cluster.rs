@@ -24,19 +24,20 @@ async fn servers() -> Vec<HttpAgent> {
 
 /// Waits until all servers agree that one of them is the leader, and returns its index.
 async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
-    let mut found = None;
+    let mut leader = None;
     wait_until(async || {
-        let mut named = Vec::new();
+        let mut leaders = Vec::new();
         for server in servers {
-            named.push(server.get("/v1/status/leader").await.json());
+            leaders.push(server.get("/v1/status/leader").await.json());
         }
-        named.dedup();
-        let is_leader = |server: &&HttpAgent| named == [json!(format!("{}:8300", server.address))];
-        found = servers.iter().position(is_leader);
-        found.is_some()
+        leaders.dedup();
+        let is_leader =
+            |server: &&HttpAgent| leaders == [json!(format!("{}:8300", server.address))];
+        leader = servers.iter().position(is_leader);
+        leader.is_some()
     })
     .await;
-    found.expect("`wait_until` saw a leader")
+    leader.expect("`wait_until` saw a leader")
 }
 
 /// Returns the names of the services on node `c` in an agent's catalog.
@@ -64,9 +65,9 @@ async fn consul_client_survives_the_loss_of_the_herald_leader() {
     let client = HttpAgent::consul("c", loopback(9), Role::Client, extra).await;
     let mut servers = servers().await;
     wait_for_status(&client, "s1", "alive").await;
-    let own = vec![loopback(9).to_string()];
+    let expected = vec![loopback(9).to_string()];
     register(&client, "before").await;
-    wait_until(async || resolve(&client, "before").await == own).await;
+    wait_until(async || resolve(&client, "before").await == expected).await;
 
     let leader_index = wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
     servers.remove(leader_index).process.kill().unwrap();
@@ -75,22 +76,25 @@ async fn consul_client_survives_the_loss_of_the_herald_leader() {
     register(&client, "after").await;
     wait_for_leader(&others).await;
     for service in ["before", "after"] {
-        wait_until(async || resolve(&client, service).await == own).await;
+        wait_until(async || resolve(&client, service).await == expected).await;
         for server in &others {
-            wait_until(async || resolve(server, service).await == own).await;
+            wait_until(async || resolve(server, service).await == expected).await;
         }
     }
     for server in &others {
         wait_until(async || services(server).await == ["after", "before"]).await;
     }
     // A blocking query through the client is woken by a later change.
-    let seen = client.get("/v1/health/service/later").await;
-    assert_eq!(seen.json(), json!([]));
-    let path = format!("/v1/health/service/later?index={}&wait=60s", seen.index());
+    let initial = client.get("/v1/health/service/later").await;
+    assert_eq!(initial.json(), json!([]));
+    let path = format!(
+        "/v1/health/service/later?index={}&wait=60s",
+        initial.index()
+    );
     let (woken, ()) = tokio::join!(client.get(&path), register(&client, "later"));
     assert_eq!(woken.json()[0]["Service"]["Service"], "later");
-    let gone = client.put("/v1/agent/service/deregister/before", &Value::Null);
-    assert_eq!(gone.await.status, 200);
+    let deregistered = client.put("/v1/agent/service/deregister/before", &Value::Null);
+    assert_eq!(deregistered.await.status, 200);
     for server in &others {
         wait_until(async || services(server).await == ["after", "later"]).await;
     }

@@ -51,7 +51,7 @@ async fn consul_client_is_a_node_of_a_herald_server_while_it_is_alive() {
         .lines()
         .find(|line| line.starts_with("c "))
         .unwrap();
-    let words: Vec<&str> = row.split_whitespace().collect();
+    let columns: Vec<&str> = row.split_whitespace().collect();
     let expected = [
         "c",
         &format!("{}:8301", loopback(2)),
@@ -59,7 +59,7 @@ async fn consul_client_is_a_node_of_a_herald_server_while_it_is_alive() {
         "client",
         "1.8.7",
     ];
-    assert_eq!(words[..5], expected, "{row}");
+    assert_eq!(columns[..5], expected, "{row}");
     wait_for_serf_health(&herald, "c", PASSING).await;
     wait_for_sync(&client, 1).await;
     // The node is critical after a kill, passing after a restart, and removed after a leave.
@@ -97,9 +97,9 @@ async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
         .lines()
         .find(|line| line.starts_with("h "))
         .unwrap();
-    let words: Vec<&str> = row.split_whitespace().collect();
+    let columns: Vec<&str> = row.split_whitespace().collect();
     assert_eq!(
-        words[..5],
+        columns[..5],
         [
             "h",
             &format!("{}:8301", loopback(2)),

@@ -25,7 +25,10 @@ async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAge
             "==> c: finished with exit code 3",
             "2 / 2 node(s) completed / acknowledged",
         ] {
-            assert!(finished.out.lines().any(|it| it == line), "{finished:?}");
+            assert!(
+                finished.out.lines().any(|output_line| output_line == line),
+                "{finished:?}"
+            );
         }
         assert_eq!(finished.code, 2);
     }

@@ -21,8 +21,8 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
                 holders.push(start(binary).wait_for_line("held").await);
             }
             let flags = format!("-n={limit} -timeout=100ms");
-            let refused = finish(lock(waiting, address, &flags, "echo ran")).await;
-            refused.assert_output(1, "", TIMED_OUT);
+            let timed_out = finish(lock(waiting, address, &flags, "echo ran")).await;
+            timed_out.assert_output(1, "", TIMED_OUT);
             let next = start(waiting)
                 .wait_for_line("Attempting lock acquisition")
                 .await;

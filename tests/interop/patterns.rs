@@ -65,21 +65,22 @@ fn generated_expressions_behave_as_in_go() {
         .output()
         .expect("Go is installed");
     assert!(output.status.success(), "{output:?}");
-    let by_go: Vec<Option<Vec<Vec<String>>>> = serde_json::from_slice(&output.stdout).unwrap();
+    let go_groups: Vec<Option<Vec<Vec<String>>>> = serde_json::from_slice(&output.stdout).unwrap();
     assert!(
-        by_go.iter().flatten().count() > expressions.len() / 4,
+        go_groups.iter().flatten().count() > expressions.len() / 4,
         "too few of the generated expressions are valid"
     );
 
     let differences = expressions
         .iter()
-        .zip(by_go)
-        .filter_map(|(expression, by_go)| {
-            let own = Pattern::new(expression)
+        .zip(go_groups)
+        .filter_map(|(expression, go_groups)| {
+            let herald_groups = Pattern::new(expression)
                 .ok()
-                .map(|it| TEXTS.map(|text| it.groups(text)));
-            (json!(own) != json!(by_go))
-                .then(|| format!("{expression}\n  herald: {own:?}\n  Go:     {by_go:?}"))
+                .map(|pattern| TEXTS.map(|text| pattern.groups(text)));
+            (json!(herald_groups) != json!(go_groups)).then(|| {
+                format!("{expression}\n  herald: {herald_groups:?}\n  Go:     {go_groups:?}")
+            })
         });
     let differences: Vec<_> = differences.collect();
     assert!(differences.is_empty(), "{}", differences.join("\n"));

@@ -168,8 +168,8 @@ async fn servers(config: PoolConfig, extra: Value) -> Vec<Fixture> {
 
 /// Asserts that no call completes within a second.
 async fn assert_waiting(calls: &mut JoinSet<CallResult>) {
-    let ended = tokio::time::timeout(Duration::from_secs(1), calls.join_next()).await;
-    assert!(ended.is_err(), "{ended:?}");
+    let completed = tokio::time::timeout(Duration::from_secs(1), calls.join_next()).await;
+    assert!(completed.is_err(), "{completed:?}");
 }
 
 #[tokio::test]
@@ -204,8 +204,11 @@ async fn blocking_query_returns_on_a_change() {
         assert_waiting(&mut calls).await;
         fixture.register("web2").await;
         let response = calls.join_next().await.unwrap().unwrap().unwrap();
-        let (later, count) = instances(&response);
-        assert!(later > index && count == 2, "{index} {later} {count}");
+        let (new_index, count) = instances(&response);
+        assert!(
+            new_index > index && count == 2,
+            "{index} {new_index} {count}"
+        );
     }
 }
 
@@ -295,8 +298,8 @@ async fn tls_calls_succeed_only_with_a_trusted_ca() {
             let result = other.call(fixture.address, "Status.Ping", &[0x80], deadline);
             let error = result.await.unwrap_err();
             // Without TLS, the connection is established before the server closes it.
-            let is_refused = matches!(error, CallError::Connect { .. });
-            assert_eq!(is_refused, is_secure, "{error}");
+            let is_connect_error = matches!(error, CallError::Connect { .. });
+            assert_eq!(is_connect_error, is_secure, "{error}");
         }
     }
 }

@@ -65,11 +65,11 @@ async fn joined_pair(server: Value, mut agent: Value) -> Pair {
     Pair { server, agent }
 }
 
-async fn start_server(own: Ipv4Addr, extra: Value) -> HttpAgent {
+async fn start_server(address: Ipv4Addr, extra: Value) -> HttpAgent {
     if !is_control() {
-        return HttpAgent::herald("h", own, Role::Server, extra).await;
+        return HttpAgent::herald("h", address, Role::Server, extra).await;
     }
-    let server = HttpAgent::consul("h", own, Role::Server, extra).await;
+    let server = HttpAgent::consul("h", address, Role::Server, extra).await;
     server.wait_for_leader().await;
     server
 }
@@ -80,14 +80,14 @@ async fn join(agent: &HttpAgent, address: Ipv4Addr) {
 }
 
 /// Polls `condition` until it returns true, for at most `seconds`.
-async fn wait_within(seconds: u64, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn wait_within(seconds: u64, description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     let waited = tokio::time::timeout(Duration::from_secs(seconds), poll).await;
-    assert!(waited.is_ok(), "not within {seconds} s: {what}");
+    assert!(waited.is_ok(), "not within {seconds} s: {description}");
 }
 
 impl Pair {
@@ -131,11 +131,12 @@ impl Pair {
     async fn wait_for_same_response(&self, path: &str) -> Reply {
         let deadline = herald_base::clock::now() + Duration::from_secs(10);
         loop {
-            let theirs = self.server.get(path).await;
-            let ours = self.agent.get(path).await;
-            if comparable(&ours) == comparable(&theirs) || herald_base::clock::now() > deadline {
-                assert_eq!(comparable(&ours), comparable(&theirs), "{path}");
-                return ours;
+            let direct = self.server.get(path).await;
+            let forwarded = self.agent.get(path).await;
+            if comparable(&forwarded) == comparable(&direct) || herald_base::clock::now() > deadline
+            {
+                assert_eq!(comparable(&forwarded), comparable(&direct), "{path}");
+                return forwarded;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -181,10 +181,10 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
     let (herald, serf) = pair(encrypted, &[&flag]).await;
     // From serf: the LAN pool only.
     for step in ["-install", "-use"] {
-        let done = serf
+        let finished = serf
             .run(&["keys", &format!("{step}={}", KEYS[1])], &[])
             .await;
-        assert_eq!(done.code, 0, "{}{}", done.out, done.err);
+        assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     }
     let listed = serf.run(&["keys", "-list"], &[]).await;
     for key in KEYS {
@@ -196,15 +196,15 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
     }
     // From herald: return to the first key, in both of its pools, and then remove the second.
     for step in ["-install", "-use"] {
-        let done = herald
+        let finished = herald
             .run(&["keyring", &format!("{step}={}", KEYS[0])])
             .await;
-        assert_eq!(done.code, 0, "{}{}", done.out, done.err);
+        assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     }
-    let done = serf
+    let finished = serf
         .run(&["keys", &format!("-remove={}", KEYS[1])], &[])
         .await;
-    assert_eq!(done.code, 0, "{}{}", done.out, done.err);
+    assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     let listed = herald.run(&["keyring", "-list"]).await;
     assert_eq!(listed.code, 0, "{}", listed.err);
     assert!(

@@ -37,28 +37,28 @@ async fn entries(agent: &HttpAgent) -> [Value; 2] {
 #[ignore = "needs Consul and serf"]
 async fn killed_consul_agent_leaves_answers_while_membership_and_catalog_are_unchanged() {
     let server = HttpAgent::herald("h", loopback(1), Role::Server, slow_suspicion()).await;
-    let (mut one, two) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
+    let (mut first, second) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
     // Serf's slowest timers: a suspect is declared dead after half a minute.
     let join = format!("-join={}:{PORT}", server.address);
     let serf = SerfAgent::start("s", loopback(4), &[&join, "-profile=wan"]).await;
-    wait_for_instances(&two, 2).await;
+    wait_for_instances(&second, 2).await;
     for name in ["c1", "c2", "s"] {
         wait_for_status(&serf, name, "alive").await;
-        wait_for_status(&two, name, "alive").await;
+        wait_for_status(&second, name, "alive").await;
     }
-    wait_until(async || entries(&two).await[1][0]["CheckID"] == "serfHealth").await;
-    let before = (entries(&two).await, two.statuses().await);
+    wait_until(async || entries(&second).await[1][0]["CheckID"] == "serfHealth").await;
+    let before = (entries(&second).await, second.statuses().await);
 
-    one.process.kill().unwrap();
+    first.process.kill().unwrap();
     wait_for_instances(&server, 1).await;
-    wait_for_instances(&two, 1).await;
-    assert_eq!((entries(&two).await, two.statuses().await), before);
+    wait_for_instances(&second, 1).await;
+    assert_eq!((entries(&second).await, second.statuses().await), before);
     assert_eq!(serf.statuses().await, before.1);
 
-    one.restart().await;
-    wait_for_instances(&two, 2).await;
-    assert_eq!((entries(&two).await, two.statuses().await), before);
-    for log in [two.process.log(), serf.process.log()] {
+    first.restart().await;
+    wait_for_instances(&second, 2).await;
+    assert_eq!((entries(&second).await, second.statuses().await), before);
+    for log in [second.process.log(), serf.process.log()] {
         assert!(!log.contains("EventMemberFailed"), "{log}");
     }
 }

@@ -14,15 +14,15 @@ use crate::support::eventually;
 async fn agent(limits: Value) -> TestAgent {
     let config = json!({"session_ttl_min": "100ms", "limits": limits});
     let agent = TestAgent::with_config(&config.to_string()).await;
-    let at = agent.http_address();
-    eventually(async || send(at, "GET health/node/n1", "").await.json()[0].is_object()).await;
+    let address = agent.http_address();
+    eventually(async || send(address, "GET health/node/n1", "").await.json()[0].is_object()).await;
     agent
 }
 
 #[tokio::test]
 async fn session_create_applies_defaults_and_accepts_client_formats() {
     let agent = agent(json!({})).await;
-    let at = agent.http_address();
+    let address = agent.http_address();
     let health = json!(["serfHealth"]);
     for (body, field, expected) in [
         (json!({}), "LockDelay", json!(15_000_000_000_u64)),
@@ -50,17 +50,19 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
             health.clone(),
         ),
     ] {
-        let id = create_session(at, body.clone()).await.to_uppercase();
-        let info = send(at, &format!("GET session/info/{id}"), "").await.json();
+        let id = create_session(address, body.clone()).await.to_uppercase();
+        let info = send(address, &format!("GET session/info/{id}"), "")
+            .await
+            .json();
         assert_eq!(info[0][field], expected, "{body}");
     }
-    assert_eq!(send(at, "PUT session/create", "").await.status, 200);
-    let listed = send(at, "GET session/node/n1", "").await.json();
+    assert_eq!(send(address, "PUT session/create", "").await.status, 200);
+    let listed = send(address, "GET session/node/n1", "").await.json();
     let ids: Vec<_> = listed
         .as_array()
         .unwrap()
         .iter()
-        .map(|it| it["ID"].as_str())
+        .map(|session| session["ID"].as_str())
         .collect();
     assert!(ids.len() == 13 && ids.is_sorted());
     agent.stop().await;
@@ -69,14 +71,14 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
 #[tokio::test]
 async fn invalid_session_is_rejected() {
     let agent = agent(json!({"max_sessions_per_node": 1})).await;
-    let at = agent.http_address();
+    let address = agent.http_address();
     agent
         .put(
             "/v1/agent/check/register",
             json!({"Name": "bad", "TTL": "1h"}),
         )
         .await;
-    eventually(async || send(at, "GET health/node/n1", "").await.json()[1].is_object()).await;
+    eventually(async || send(address, "GET health/node/n1", "").await.json()[1].is_object()).await;
     let ttl = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
     for (body, expected) in [
         (json!({"TTL": "1ms"}), ttl),
@@ -99,8 +101,8 @@ async fn invalid_session_is_rejected() {
             "400 Check 'bad' is in critical state",
         ),
     ] {
-        let found = status_and_text(at, "PUT session/create", &body.to_string()).await;
-        assert!(found.starts_with(expected), "{body}: {found}");
+        let actual = status_and_text(address, "PUT session/create", &body.to_string()).await;
+        assert!(actual.starts_with(expected), "{body}: {actual}");
     }
     for (line, expected) in [
         ("GET session/list", "200 []"),
@@ -109,10 +111,10 @@ async fn invalid_session_is_rejected() {
         ("PUT session/renew/zz", "404 Session id 'zz' not found"),
         ("PUT session/renew/", "400 Missing session"),
     ] {
-        assert_eq!(status_and_text(at, line, "").await, expected);
+        assert_eq!(status_and_text(address, line, "").await, expected);
     }
-    create_session(at, json!({})).await;
-    let rejected = status_and_text(at, "PUT session/create", "").await;
+    create_session(address, json!({})).await;
+    let rejected = status_and_text(address, "PUT session/create", "").await;
     assert!(
         rejected.starts_with("429 ") && rejected.contains("max_sessions_per_node"),
         "{rejected}"
@@ -123,59 +125,63 @@ async fn invalid_session_is_rejected() {
 #[tokio::test]
 async fn session_expires_twice_its_ttl_after_the_last_renewal() {
     let agent = agent(json!({})).await;
-    let at = agent.http_address();
-    let lasting = create_session(at, json!({"TTL": "1h"})).await;
-    let listed = send(at, "GET session/list", "").await.json();
-    let left = listed[0]["ExpiresIn"].as_str().unwrap();
-    assert!(left == "2h0m0s" || left.starts_with("1h59m"), "{left}");
+    let address = agent.http_address();
+    let long_lived = create_session(address, json!({"TTL": "1h"})).await;
+    let listed = send(address, "GET session/list", "").await.json();
+    let expires_in = listed[0]["ExpiresIn"].as_str().unwrap();
+    assert!(
+        expires_in == "2h0m0s" || expires_in.starts_with("1h59m"),
+        "{expires_in}"
+    );
 
     let id = create_session(
-        at,
+        address,
         json!({"TTL": "1500ms", "Behavior": "delete", "LockDelay": "1ms"}),
     )
     .await;
-    assert!(try_acquire(at, "k", &id).await);
-    let held = send(at, "GET kv/k", "").await.index();
+    assert!(try_acquire(address, "k", &id).await);
+    let held = send(address, "GET kv/k", "").await.index();
     let wait = async |time| {
-        send(at, &format!("GET kv/k?index={held}&wait={time}"), "")
+        send(address, &format!("GET kv/k?index={held}&wait={time}"), "")
             .await
             .status
     };
     assert_eq!(wait("500ms").await, 200);
     let renewed = clock::now();
     let renew = format!("PUT session/renew/{id}");
-    assert_eq!(send(at, &renew, "").await.json()[0]["ID"], id);
+    assert_eq!(send(address, &renew, "").await.json()[0]["ID"], id);
     assert_eq!(wait("15s").await, 404);
     assert!(clock::now() - renewed >= Duration::from_secs(3));
     // A lock-delay of one millisecond does not block the next holder.
-    assert!(try_acquire(at, "k", &lasting).await);
-    assert_eq!(send(at, &renew, "").await.status, 404);
+    assert!(try_acquire(address, "k", &long_lived).await);
+    assert_eq!(send(address, &renew, "").await.status, 404);
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn lock_delay_starts_when_a_check_invalidates_the_holder_and_maintenance_does_not() {
     let agent = agent(json!({})).await;
-    let at = agent.http_address();
+    let address = agent.http_address();
     let check = json!({"TTL": "1h", "Status": "passing"});
     agent.register(json!({"Name": "web", "Check": check})).await;
-    eventually(async || send(at, "GET health/checks/web", "").await.json()[0].is_object()).await;
+    eventually(async || send(address, "GET health/checks/web", "").await.json()[0].is_object())
+        .await;
     let body = json!({"ServiceChecks": [{"ID": "service:web"}], "LockDelay": "2s"});
     let (holder, next) = (
-        create_session(at, body).await,
-        create_session(at, json!({})).await,
+        create_session(address, body).await,
+        create_session(address, json!({})).await,
     );
-    assert!(try_acquire(at, "k", &holder).await);
-    send(at, "PUT agent/maintenance?enable=true", "").await;
-    eventually(async || send(at, "GET health/node/n1", "").await.json()[2].is_object()).await;
-    let held = send(at, "GET kv/k", "").await;
+    assert!(try_acquire(address, "k", &holder).await);
+    send(address, "PUT agent/maintenance?enable=true", "").await;
+    eventually(async || send(address, "GET health/node/n1", "").await.json()[2].is_object()).await;
+    let held = send(address, "GET kv/k", "").await;
     assert_eq!(held.json()[0]["Session"], holder);
 
     let invalidated = clock::now();
-    send(at, "PUT agent/service/deregister/web", "").await;
-    let freed = send(at, &format!("GET kv/k?index={}", held.index()), "").await;
-    assert_eq!(freed.json()[0]["Session"], Value::Null);
-    let rejected = send(at, &format!("PUT kv/k?acquire={next}"), "").await;
+    send(address, "PUT agent/service/deregister/web", "").await;
+    let released = send(address, &format!("GET kv/k?index={}", held.index()), "").await;
+    assert_eq!(released.json()[0]["Session"], Value::Null);
+    let rejected = send(address, &format!("PUT kv/k?acquire={next}"), "").await;
     assert_eq!(rejected.json(), false);
     assert!(
         rejected
@@ -183,8 +189,8 @@ async fn lock_delay_starts_when_a_check_invalidates_the_holder_and_maintenance_d
             .unwrap()
             .ends_with('s')
     );
-    assert!(try_acquire(at, "other", &next).await);
-    eventually(async || try_acquire(at, "k", &next).await).await;
+    assert!(try_acquire(address, "other", &next).await);
+    eventually(async || try_acquire(address, "k", &next).await).await;
     assert!(clock::now() - invalidated >= Duration::from_secs(2));
     agent.stop().await;
 }

@@ -21,7 +21,7 @@ fn check_op(verb: &str) -> Value {
 #[tokio::test]
 async fn operations_see_each_other_and_share_one_index() {
     let api = InProcessApi::start().await;
-    let at = api.address;
+    let address = api.address;
     let service = service_op("cas", &json!({"ID": "s", "Service": "web"}));
     let keys = [
         ("set", "a/1"),
@@ -31,20 +31,20 @@ async fn operations_see_each_other_and_share_one_index() {
     ];
     let mut operations = vec![node_op("set", 0), service, check_op("set")];
     operations.extend(keys.map(|(verb, key)| kv_op(verb, key)));
-    let results = transact(at, &operations).await.json()["Results"].take();
-    let index = send(at, "GET kv/a/1", "").await.index();
+    let results = transact(address, &operations).await.json()["Results"].take();
+    let index = send(address, "GET kv/a/1", "").await.index();
     for (position, kind) in ["Node", "Service", "Check", "KV"].into_iter().enumerate() {
         assert_eq!(results[position][kind]["ModifyIndex"], index, "{results}");
     }
     let values = [3, 4, 5]
         .map(|position| &results[position]["KV"])
-        .map(|it| (&it["Key"], &it["Value"]));
+        .map(|item| (&item["Key"], &item["Value"]));
     assert_eq!(
         json!(values),
         json!([["a/1", null], ["b", null], ["a/1", "dg=="]])
     );
 
-    let read = transact(at, &[node_op("get", 0), check_op("get")]).await;
+    let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
     // A service ID alone is enough, and the preceding reads added no log entry.
@@ -53,20 +53,24 @@ async fn operations_see_each_other_and_share_one_index() {
         node_op("delete-cas", index),
     ];
     assert_eq!(
-        transact(at, &removals).await.text(),
+        transact(address, &removals).await.text(),
         r#"{"Results":[],"Errors":null}"#
     );
-    assert_eq!(send(at, "GET catalog/nodes", "").await.index(), index + 1);
+    assert_eq!(
+        send(address, "GET catalog/nodes", "").await.index(),
+        index + 1
+    );
 }
 
 #[tokio::test]
 async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
     let api = InProcessApi::start().await;
-    let at = api.address;
-    send(at, "PUT kv/k", "old").await;
+    let address = api.address;
+    send(address, "PUT kv/k", "old").await;
     let snapshot = async || {
-        let [keys, nodes] = ["GET kv/?recurse", "GET catalog/nodes"].map(|it| send(at, it, ""));
-        [keys.await, nodes.await].map(|it| (it.index(), it.text()))
+        let [keys, nodes] =
+            ["GET kv/?recurse", "GET catalog/nodes"].map(|item| send(address, item, ""));
+        [keys.await, nodes.await].map(|item| (item.index(), item.text()))
     };
     let before = snapshot().await;
     let operations = [
@@ -77,7 +81,7 @@ async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
         node_op("cas", 1),
         service_op("get", &json!({"ID": "s"})),
     ];
-    let reply = transact(at, &operations).await;
+    let reply = transact(address, &operations).await;
     let errors = json!([
         {"OpIndex": 1, "What": r#"failed to set key "k", index is stale"#},
         {"OpIndex": 2, "What": "Missing node registration"},
@@ -95,7 +99,7 @@ async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
         kv_op("SET", "k"),
         service_op("delete", &json!({})),
     ];
-    let errors = transact(at, &invalid).await.json()["Errors"].take();
+    let errors = transact(address, &invalid).await.json()["Errors"].take();
     assert_eq!(errors[0]["What"], r#"unknown KV verb "SET""#);
     assert_eq!(errors[1]["What"], "Must provide service ID");
     assert_eq!(snapshot().await, before);
@@ -104,7 +108,7 @@ async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
 #[tokio::test]
 async fn transaction_limits_are_enforced() {
     let api = InProcessApi::start().await;
-    let at = api.address;
+    let address = api.address;
     let sets = |count| json!(vec![kv_op("set", "k"); count]).to_string();
     let value = |bytes: usize| {
         let value = data_encoding::BASE64.encode(&vec![0; bytes]);
@@ -137,8 +141,8 @@ async fn transaction_limits_are_enforced() {
             "400 Failed to parse body",
         ),
     ] {
-        let found = status_and_text(at, "PUT txn", body).await;
-        assert!(found.starts_with(expected), "{expected}: {found:.200}");
+        let actual = status_and_text(address, "PUT txn", body).await;
+        assert!(actual.starts_with(expected), "{expected}: {actual:.200}");
     }
 }
 

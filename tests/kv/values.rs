@@ -10,12 +10,12 @@ use crate::support::in_process::InProcessApi;
 
 #[tokio::test]
 async fn keys_are_read_in_every_form() {
-    let at = InProcessApi::start().await;
-    let at = at.address;
-    assert_eq!(status_and_text(at, "GET kv/?keys", "").await, "200 []");
+    let address = InProcessApi::start().await;
+    let address = address.address;
+    assert_eq!(status_and_text(address, "GET kv/?keys", "").await, "200 []");
     for key in ["d/b/c", "d", "d%2Fa", "D/a", "d/", "d-x", "a%20b+c"] {
         assert_eq!(
-            status_and_text(at, &format!("PUT kv/{key}"), "<v>").await,
+            status_and_text(address, &format!("PUT kv/{key}"), "<v>").await,
             "200 true"
         );
     }
@@ -36,38 +36,44 @@ async fn keys_are_read_in_every_form() {
         ("GET kv/x?recurse", "404 "),
         ("GET kv/", "400 Missing key name"),
     ] {
-        assert_eq!(status_and_text(at, line, "").await, expected, "{line}");
+        assert_eq!(status_and_text(address, line, "").await, expected, "{line}");
     }
     assert_eq!(
-        send(at, "GET kv/d?recurse", "").await.json()[4]["Key"],
+        send(address, "GET kv/d?recurse", "").await.json()[4]["Key"],
         "d/b/c"
     );
-    let raw = send(at, "GET kv/d?raw", "").await;
+    let raw = send(address, "GET kv/d?raw", "").await;
     assert_eq!(raw.header("Content-Security-Policy"), Some("sandbox"));
     assert_eq!(raw.header("X-Consul-Default-Acl-Policy"), Some("allow"));
-    assert!(send(at, "GET kv/x", "").await.index() >= 1);
+    assert!(send(address, "GET kv/x", "").await.index() >= 1);
 
-    send(at, "PUT kv/e?flags=18446744073709551615", "").await;
-    let reply = send(at, "GET kv/e", "").await;
+    send(address, "PUT kv/e?flags=18446744073709551615", "").await;
+    let reply = send(address, "GET kv/e", "").await;
     let index = reply.index();
     let expected = format!(
         r#"[{{"LockIndex":0,"Key":"e","Flags":18446744073709551615,"Value":null,"CreateIndex":{index},"ModifyIndex":{index}}}]"#
     );
     assert_eq!(reply.text(), expected);
-    assert_eq!(status_and_text(at, "GET kv/e?raw", "").await, "200 ");
+    assert_eq!(status_and_text(address, "GET kv/e?raw", "").await, "200 ");
     for value in [1, 192, 193, 1_000].map(|bytes| "0123456789".repeat(100)[..bytes].to_owned()) {
-        send(at, "PUT kv/e", &value).await;
+        send(address, "PUT kv/e", &value).await;
         let expected = data_encoding::BASE64.encode(value.as_bytes());
-        assert_eq!(send(at, "GET kv/e", "").await.json()[0]["Value"], expected);
+        assert_eq!(
+            send(address, "GET kv/e", "").await.json()[0]["Value"],
+            expected
+        );
     }
 }
 
 #[tokio::test]
 async fn cas_write_succeeds_only_at_the_matching_index() {
     let api = InProcessApi::start().await;
-    let at = api.address;
-    assert_eq!(status_and_text(at, "PUT kv/k?cas=0", "1").await, "200 true");
-    let index = send(at, "GET kv/k", "").await.index();
+    let address = api.address;
+    assert_eq!(
+        status_and_text(address, "PUT kv/k?cas=0", "1").await,
+        "200 true"
+    );
+    let index = send(address, "GET kv/k", "").await.index();
     for (line, expected) in [
         ("PUT kv/k?cas=0", "false"),
         ("PUT kv/other?cas=5", "false"),
@@ -76,52 +82,55 @@ async fn cas_write_succeeds_only_at_the_matching_index() {
         (&format!("PUT kv/k?cas={index}"), "true"),
         (&format!("DELETE kv/k?cas={index}"), "false"),
     ] {
-        assert_eq!(send(at, line, "2").await.text(), expected, "{line}");
+        assert_eq!(send(address, line, "2").await.text(), expected, "{line}");
     }
-    assert_eq!(status_and_text(at, "GET kv/k?raw", "").await, "200 2");
+    assert_eq!(status_and_text(address, "GET kv/k?raw", "").await, "200 2");
 }
 
 #[tokio::test]
 async fn keys_with_empty_or_dot_segments_are_distinct() {
     let api = InProcessApi::start().await;
-    let at = api.address;
+    let address = api.address;
     let keys = ["/a/b", "a/./b", "a//b", "a/b", "a/b/.", "a/c/../b"];
     let line = |method: &str, key: &str| format!("{method} kv/{}?raw", key.replace('/', "%2F"));
     for key in keys {
         assert_eq!(
-            status_and_text(at, &line("PUT", key), key).await,
+            status_and_text(address, &line("PUT", key), key).await,
             "200 true"
         );
     }
-    assert_eq!(send(at, "GET kv/?keys", "").await.json(), json!(keys));
+    assert_eq!(send(address, "GET kv/?keys", "").await.json(), json!(keys));
     for key in keys {
-        assert_eq!(send(at, &line("GET", key), "").await.text(), key);
+        assert_eq!(send(address, &line("GET", key), "").await.text(), key);
     }
     assert_eq!(
-        status_and_text(at, "GET kv/a%2F%2F?keys", "").await,
+        status_and_text(address, "GET kv/a%2F%2F?keys", "").await,
         r#"200 ["a//b"]"#
     );
 
-    let set = transact(at, &[kv_op("set", "a//b"), kv_op("delete", "/a/b")]).await;
+    let set = transact(address, &[kv_op("set", "a//b"), kv_op("delete", "/a/b")]).await;
     assert_eq!(set.json()["Results"][0]["KV"]["Key"], "a//b");
     assert_eq!(
-        status_and_text(at, "DELETE kv/a%2F%2F?recurse", "").await,
+        status_and_text(address, "DELETE kv/a%2F%2F?recurse", "").await,
         "200 true"
     );
-    assert_eq!(status_and_text(at, "GET kv/a/b?raw", "").await, "200 a/b");
-    assert_eq!(send(at, "GET kv/a//b", "").await.status, 301);
+    assert_eq!(
+        status_and_text(address, "GET kv/a/b?raw", "").await,
+        "200 a/b"
+    );
+    assert_eq!(send(address, "GET kv/a//b", "").await.status, 301);
 }
 
 #[tokio::test]
 async fn invalid_write_is_rejected_and_changes_nothing() {
     let api = InProcessApi::start().await;
-    let at = api.address;
+    let address = api.address;
     let (largest, longest) = ("v".repeat(524_288), "k".repeat(4_096));
     assert_eq!(
-        status_and_text(at, &format!("PUT kv/{longest}"), &largest).await,
+        status_and_text(address, &format!("PUT kv/{longest}"), &largest).await,
         "200 true"
     );
-    let before = send(at, "GET kv/?keys", "").await.index();
+    let before = send(address, "GET kv/?keys", "").await.index();
     for (line, expected) in [
         ("PUT kv/", "400 Missing key name"),
         ("DELETE kv/", "400 Missing key name"),
@@ -151,43 +160,49 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
         ),
         ("DELETE kv/k?recurse=0", "200 true"),
     ] {
-        let found = status_and_text(at, line, "").await;
-        assert!(found.starts_with(expected), "{line}: {found}");
+        let actual = status_and_text(address, line, "").await;
+        assert!(actual.starts_with(expected), "{line}: {actual}");
     }
     let expected = "413 Request body(524289 bytes) too large, max size: 524288 bytes.";
     assert_eq!(
-        status_and_text(at, "PUT kv/k", &(largest + "v")).await,
+        status_and_text(address, "PUT kv/k", &(largest + "v")).await,
         expected
     );
-    assert_eq!(send(at, "GET kv/?keys", "").await.index(), before);
+    assert_eq!(send(address, "GET kv/?keys", "").await.index(), before);
 }
 
 #[tokio::test]
 async fn blocking_query_on_a_missing_key_wakes_only_on_its_creation() {
     let api = InProcessApi::start().await;
-    let at = api.address;
-    let path = format!("/v1/kv/a?index={}", send(at, "GET kv/a", "").await.index());
+    let address = api.address;
+    let path = format!(
+        "/v1/kv/a?index={}",
+        send(address, "GET kv/a", "").await.index()
+    );
     let write = async {
         eventually(async || api.metrics.to_openmetrics().contains("blocked_reads 1")).await;
         for line in ["PUT kv/a/b", "PUT kv/ab", "DELETE kv/ab", "PUT kv/a"] {
-            send(at, line, "1").await;
+            send(address, line, "1").await;
         }
     };
-    let (created, ()) = tokio::join!(get(at, &path), write);
+    let (created, ()) = tokio::join!(get(address, &path), write);
     assert_eq!(created.json()[0]["Key"], "a");
 
-    send(at, "DELETE kv/a", "").await;
-    let deleted = get(at, &format!("/v1/kv/a?index={}", created.index())).await;
+    send(address, "DELETE kv/a", "").await;
+    let deleted = get(address, &format!("/v1/kv/a?index={}", created.index())).await;
     assert!(deleted.status == 404 && deleted.index() > created.index());
 }
 
 #[tokio::test]
 async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
     let agent = TestAgent::with_config(r#"{"limits": {"kv_max_bytes": 1000}}"#).await;
-    let (at, value) = (agent.http_address(), "v".repeat(600));
-    assert_eq!(status_and_text(at, "PUT kv/a", &value).await, "200 true");
+    let (address, value) = (agent.http_address(), "v".repeat(600));
+    assert_eq!(
+        status_and_text(address, "PUT kv/a", &value).await,
+        "200 true"
+    );
     for (line, value) in [("PUT kv/b", value.clone()), ("PUT kv/a", value.repeat(2))] {
-        let rejected = status_and_text(at, line, &value).await;
+        let rejected = status_and_text(address, line, &value).await;
         assert!(
             rejected.starts_with("429 failed inserting key"),
             "{rejected}"
@@ -195,15 +210,17 @@ async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
         assert!(rejected.ends_with("(limits.kv_max_bytes)"), "{rejected}");
     }
     assert_eq!(
-        status_and_text(at, "PUT kv/a", &"w".repeat(600)).await,
+        status_and_text(address, "PUT kv/a", &"w".repeat(600)).await,
         "200 true"
     );
     agent
         .register_in_catalog(json!({"Node": "x", "Address": "10.0.0.1"}))
         .await;
-    let session = super::create_session(at, json!({"Node": "x", "Checks": []})).await;
-    send(at, &format!("PUT kv/a?acquire={session}"), &value).await;
-    let metrics = get(at, "/v1/agent/metrics?format=prometheus").await.text();
+    let session = super::create_session(address, json!({"Node": "x", "Checks": []})).await;
+    send(address, &format!("PUT kv/a?acquire={session}"), &value).await;
+    let metrics = get(address, "/v1/agent/metrics?format=prometheus")
+        .await
+        .text();
     for line in [
         "kv_entries 1",
         "kv_locks 1",
@@ -212,7 +229,10 @@ async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
     ] {
         assert!(metrics.contains(&format!("\nherald_{line}")), "{line}");
     }
-    send(at, "DELETE kv/a", "").await;
-    assert_eq!(status_and_text(at, "PUT kv/b", &value).await, "200 true");
+    send(address, "DELETE kv/a", "").await;
+    assert_eq!(
+        status_and_text(address, "PUT kv/b", &value).await,
+        "200 true"
+    );
     agent.stop().await;
 }

@@ -178,14 +178,14 @@ impl TestAgent {
 
     /// Sends an arbitrary query over `transport`.
     pub(crate) async fn query_over(&self, transport: Transport, question: Question) -> Answer {
-        let answer = send_query(self.dns(), transport, &question, TIMEOUT).await;
-        answer.expect("the agent responds to the query")
+        let response = send_query(self.dns(), transport, &question, TIMEOUT).await;
+        response.expect("the agent responds to the query")
     }
 
     /// Sends a request that must succeed.
     pub(crate) async fn put(&self, path: &str, body: Value) {
-        let answer = self.http.put(path, &body).await;
-        answer.unwrap_or_else(|error| panic!("PUT {path} {body}: {error}"));
+        let response = self.http.put(path, &body).await;
+        response.unwrap_or_else(|error| panic!("PUT {path} {body}: {error}"));
     }
 
     /// Registers through the agent API.

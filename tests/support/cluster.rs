@@ -98,11 +98,11 @@ impl Server {
     pub(crate) fn start(&mut self) {
         assert!(self.process.is_none(), "{} is already running", self.name);
         let program = path(&self.program).to_owned();
-        let mut words = self.wrapper.iter().chain([&program]);
+        let mut argv = self.wrapper.iter().chain([&program]);
         let mut command =
-            herald_testkit::command(words.next().expect("the command line is not empty"));
+            herald_testkit::command(argv.next().expect("the command line is not empty"));
         command
-            .args(words)
+            .args(argv)
             .args(&self.arguments)
             .envs(self.env.iter().cloned())
             .current_dir(&self.directory.0);
@@ -129,10 +129,10 @@ impl Server {
     pub(crate) fn start_at(&mut self, ip: Ipv4Addr) {
         let (old, new) = (self.ip.to_string(), ip.to_string());
         for argument in &mut self.arguments {
-            let own = ["-bind", "-client"]
+            let is_listen_flag = ["-bind", "-client"]
                 .iter()
                 .any(|flag| argument.starts_with(flag));
-            if own {
+            if is_listen_flag {
                 *argument = argument.replace(&old, &new);
             }
         }
@@ -286,7 +286,9 @@ impl Server {
     /// respond.
     pub(crate) async fn leader(&self) -> String {
         let leader = self.get("/v1/status/leader").await;
-        let leader = leader.ok().and_then(|it| it.as_str().map(str::to_owned));
+        let leader = leader
+            .ok()
+            .and_then(|value| value.as_str().map(str::to_owned));
         leader.unwrap_or_default()
     }
 
@@ -441,13 +443,13 @@ impl TestCluster {
 
     /// Waits until all running servers agree that one of them is the leader, and returns its index.
     pub(crate) async fn wait_for_leader(&self) -> usize {
-        let mut found = None;
+        let mut leader = None;
         wait_until(async || {
-            found = self.agreed_leader().await;
-            found.is_some()
+            leader = self.agreed_leader().await;
+            leader.is_some()
         })
         .await;
-        found.expect("`wait_until` saw a leader")
+        leader.expect("`wait_until` saw a leader")
     }
 
     async fn agreed_leader(&self) -> Option<usize> {
@@ -459,9 +461,9 @@ impl TestCluster {
         let [leader] = &*leaders else {
             return None;
         };
-        let is_it =
+        let is_leader =
             |server: &Server| server.is_running() && *leader == format!("{}:8300", server.ip);
-        self.servers.iter().position(is_it)
+        self.servers.iter().position(is_leader)
     }
 
     /// Waits until every running server resolves `service` to exactly these addresses.

@@ -70,7 +70,7 @@ pub(crate) enum OperationOutcome {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Called(Operation, usize),
-    Ended(usize, OperationOutcome),
+    Completed(usize, OperationOutcome),
 }
 
 /// The operations on one key, recorded in real-time order.
@@ -81,7 +81,7 @@ pub(crate) struct History(Mutex<Vec<Event>>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OperationCounts {
     pub(crate) keys: usize,
-    pub(crate) changes: usize,
+    pub(crate) writes: usize,
     pub(crate) reads: usize,
     pub(crate) leased: usize,
     pub(crate) rejected: usize,
@@ -105,7 +105,7 @@ impl History {
 
     /// Records that the client received a response or gave up.
     pub(crate) fn record_outcome(&self, number: usize, outcome: OperationOutcome) {
-        self.events().push(Event::Ended(number, outcome));
+        self.events().push(Event::Completed(number, outcome));
     }
 
     /// Returns whether clients must move on to the next key.
@@ -113,7 +113,7 @@ impl History {
         let events = self.events();
         let called = |event: &&Event| matches!(event, Event::Called(..));
         let unknown = |event: &&Event| match event {
-            Event::Ended(number, OperationOutcome::Unknown) => is_write(&events, *number),
+            Event::Completed(number, OperationOutcome::Unknown) => is_write(&events, *number),
             _ => false,
         };
         events.iter().filter(called).count() >= MAX_OPERATIONS
@@ -136,16 +136,16 @@ impl History {
         counts.keys += 1;
         let events = self.events();
         for event in events.iter() {
-            let Event::Ended(number, outcome) = *event else {
+            let Event::Completed(number, outcome) = *event else {
                 continue;
             };
-            let change = is_write(&events, number);
+            let write = is_write(&events, number);
             match outcome {
-                OperationOutcome::Done => counts.changes += 1,
+                OperationOutcome::Done => counts.writes += 1,
                 OperationOutcome::Saw(_) if is_leased(&events, number) => counts.leased += 1,
                 OperationOutcome::Saw(_) => counts.reads += 1,
                 OperationOutcome::Rejected => counts.rejected += 1,
-                OperationOutcome::Unknown if change => counts.unknown += 1,
+                OperationOutcome::Unknown if write => counts.unknown += 1,
                 OperationOutcome::Unknown => counts.unanswered += 1,
             }
         }
@@ -194,8 +194,8 @@ struct Register;
 /// An operation as the checker sees it.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Change(Option<u16>),
-    See(Option<u16>),
+    Write(Option<u16>),
+    Read(Option<u16>),
 }
 
 impl Specification for Register {
@@ -208,16 +208,18 @@ impl Specification for Register {
 
     fn apply(step: &Step, state: &Self::State) -> (bool, Self::State) {
         match step {
-            Step::Change(to) => (true, *to),
-            Step::See(value) => (value == state, *state),
+            Step::Write(to) => (true, *to),
+            Step::Read(value) => (value == state, *state),
         }
     }
 }
 
 /// Returns the values observed by the reads in `keep`.
-fn seen(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
+fn observed_values(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
     let saw = |event: &Event| match event {
-        Event::Ended(number, OperationOutcome::Saw(value)) if keep.contains(number) => Some(*value),
+        Event::Completed(number, OperationOutcome::Saw(value)) if keep.contains(number) => {
+            Some(*value)
+        }
         _ => None,
     };
     events.iter().filter_map(saw).collect()
@@ -225,10 +227,10 @@ fn seen(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
 
 /// Checks linearizability of only the operations in `keep`.
 fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
-    let seen = seen(events, keep);
+    let seen = observed_values(events, keep);
     let mut outcomes = vec![OperationOutcome::Unknown; events.len()];
     for event in events {
-        if let Event::Ended(number, outcome) = event {
+        if let Event::Completed(number, outcome) = event {
             outcomes[*number] = *outcome;
         }
     }
@@ -236,15 +238,15 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
         let written = operation(events, number).and_then(Operation::written_value);
         match (outcomes[number], written) {
             _ if !keep.contains(&number) => None,
-            (OperationOutcome::Saw(value), _) => Some(Step::See(value)),
-            (OperationOutcome::Done, Some(to)) => Some(Step::Change(to)),
+            (OperationOutcome::Saw(value), _) => Some(Step::Read(value)),
+            (OperationOutcome::Done, Some(to)) => Some(Step::Write(to)),
             // A write that no read observed can be omitted: in no valid order does a read directly
             // follow it.
-            (OperationOutcome::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Change(to)),
+            (OperationOutcome::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Write(to)),
             _ => None,
         }
     };
-    let (mut actions, mut open) = (Vec::new(), Vec::new());
+    let (mut actions, mut pending) = (Vec::new(), Vec::new());
     for (position, event) in events.iter().enumerate() {
         match event {
             Event::Called(..) => {
@@ -253,17 +255,17 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
                 };
                 actions.push((position, Action::Call(step)));
                 if outcomes[position] == OperationOutcome::Unknown {
-                    open.push((position, Action::Response(step)));
+                    pending.push((position, Action::Response(step)));
                 }
             }
-            Event::Ended(_, OperationOutcome::Unknown) => {}
-            Event::Ended(number, _) => {
+            Event::Completed(_, OperationOutcome::Unknown) => {}
+            Event::Completed(number, _) => {
                 actions.extend(step(*number).map(|step| (*number, Action::Response(step))));
             }
         }
     }
     // Complete the pending operations last, where it no longer matters whether they were applied.
-    actions.append(&mut open);
+    actions.append(&mut pending);
     actions.is_empty()
         || WGLChecker::<Register>::is_linearizable(todc_utils::History::from_actions(actions))
 }
@@ -275,14 +277,14 @@ fn shrink(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
         let Some(operation) = operation(events, number) else {
             continue;
         };
-        let mut fewer = keep.clone();
-        fewer.remove(&number);
+        let mut candidate = keep.clone();
+        candidate.remove(&number);
         let irrelevant = match operation.written_value() {
-            Some(to) => !seen(events, &fewer).contains(&to),
+            Some(to) => !observed_values(events, &candidate).contains(&to),
             None => true,
         };
-        if irrelevant && !is_linearizable(events, &fewer) {
-            keep = fewer;
+        if irrelevant && !is_linearizable(events, &candidate) {
+            keep = candidate;
         }
     }
     keep
@@ -305,7 +307,7 @@ impl fmt::Display for Violation {
                         "{position:4} client {client} calls {operation:?} (#{position})"
                     )?;
                 }
-                Event::Ended(number, outcome) if self.keep.contains(number) => {
+                Event::Completed(number, outcome) if self.keep.contains(number) => {
                     writeln!(
                         formatter,
                         "{position:4}          #{number} ends: {outcome:?}"

@@ -32,7 +32,7 @@ impl Reply {
         let found = self
             .headers
             .iter()
-            .find(|(have, _)| have.eq_ignore_ascii_case(name));
+            .find(|(key, _)| key.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.as_str())
     }
     /// The body as text.

@@ -123,7 +123,7 @@ impl Load {
         self.validate();
         let before: Vec<_> = server_indexes
             .iter()
-            .map(|it| self.acknowledged_by(*it))
+            .map(|index| self.acknowledged_by(*index))
             .collect();
         wait_until(async || {
             let mut pairs = server_indexes.iter().zip(&before);

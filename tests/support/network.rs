@@ -55,8 +55,17 @@ impl Network {
             run(&[&link[..], &["add", bridge, "type", "bridge"]].concat())?;
             run(&[&link[..], &["set", bridge, "up"]].concat())?;
         }
-        let own = "10.78.0.254/16";
-        run(&["ip", "-n", &hub, "address", "add", own, "dev", "asked"])?;
+        let hub_address = "10.78.0.254/16";
+        run(&[
+            "ip",
+            "-n",
+            &hub,
+            "address",
+            "add",
+            hub_address,
+            "dev",
+            "asked",
+        ])?;
         for number in 1..=machines {
             let machine = self.namespace(number);
             run(&["ip", "netns", "add", &machine])?;
@@ -75,9 +84,9 @@ impl Network {
             }
             reset_firewall(&machine)?;
         }
-        let inside = File::open(format!("/run/netns/{hub}"));
-        let inside = inside.map_err(|error| error.to_string())?;
-        setns(inside, CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string())
+        let hub_namespace = File::open(format!("/run/netns/{hub}"));
+        let hub_namespace = hub_namespace.map_err(|error| error.to_string())?;
+        setns(hub_namespace, CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string())
     }
 
     fn namespace(&self, number: u8) -> String {
@@ -147,13 +156,13 @@ impl Network {
     }
 
     /// Partitions the server with this index from the cluster.
-    pub(crate) fn partition(&self, index: usize, cut: Partition) {
+    pub(crate) fn partition(&self, index: usize, partition: Partition) {
         let machine = self.machine(index);
-        let hooks: &[&str] = match cut {
+        let hooks: &[&str] = match partition {
             Partition::Inbound => &["input"],
             Partition::Full | Partition::Gossip => &["input", "output"],
         };
-        let kinds: &[&[&str]] = match cut {
+        let kinds: &[&[&str]] = match partition {
             Partition::Inbound | Partition::Full => &[&[]],
             Partition::Gossip => &[&["udp", "dport", "8301"], &["tcp", "dport", "8301"]],
         };
@@ -220,18 +229,18 @@ fn client_ip(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 78, 0, number)
 }
 
-fn nft(machine: &str, words: &[&str]) -> Result<(), String> {
-    run(&[&["ip", "netns", "exec", machine, "nft"], words].concat())
+fn nft(machine: &str, argv: &[&str]) -> Result<(), String> {
+    run(&[&["ip", "netns", "exec", machine, "nft"], argv].concat())
 }
 
 /// Runs a short-lived system command.
-pub(crate) fn run(words: &[&str]) -> Result<(), String> {
-    let (program, arguments) = words.split_first().expect("the command line is not empty");
+pub(crate) fn run(argv: &[&str]) -> Result<(), String> {
+    let (program, arguments) = argv.split_first().expect("the command line is not empty");
     let output = herald_testkit::command(program).args(arguments).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(format!("{}: {stderr}", words.join(" ")))
+    Err(format!("{}: {stderr}", argv.join(" ")))
 }

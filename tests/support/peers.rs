@@ -85,15 +85,15 @@ impl Peer {
 
     /// Starts an HTTP/1 server that sends the response that the closure builds from the request,
     /// then closes.
-    pub(crate) async fn http<F>(identity: Option<&Identity>, answer: F) -> Self
+    pub(crate) async fn http<F>(identity: Option<&Identity>, respond: F) -> Self
     where
         F: Fn(&str) -> String + Clone + Send + Sync + 'static,
     {
         Self::start(identity, move |mut stream| {
-            let answer = answer.clone();
+            let respond = respond.clone();
             async move {
                 let request = read_request(&mut stream).await;
-                let bytes = answer(&request);
+                let bytes = respond(&request);
                 // The check may have disconnected already.
                 let _ = stream.write_all(bytes.as_bytes()).await;
                 let _ = stream.shutdown().await;
@@ -151,8 +151,8 @@ fn is_complete(text: &str) -> bool {
     };
     let length = head.lines().find_map(|line| {
         let (name, value) = line.split_once(": ")?;
-        let found = name.eq_ignore_ascii_case("content-length");
-        found.then(|| value.parse::<usize>().unwrap())
+        let is_length = name.eq_ignore_ascii_case("content-length");
+        is_length.then(|| value.parse::<usize>().unwrap())
     });
     body.len() >= length.unwrap_or(0)
 }

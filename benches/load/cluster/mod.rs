@@ -176,9 +176,9 @@ impl Cluster {
                 let passing = checks.iter().filter_map(|it| it["ServiceID"].as_str());
                 let passing: BTreeSet<_> = passing.collect();
                 let services = keys(server, CATALOG_SERVICES).await?;
-                let is_there =
+                let is_present =
                     |id: &&String| services.contains(*id) && passing.contains(id.as_str());
-                let lost = acknowledged.len() - acknowledged.iter().filter(is_there).count();
+                let lost = acknowledged.len() - acknowledged.iter().filter(is_present).count();
                 ensure!(
                     lost == 0,
                     "{} has lost {lost} acknowledged services",
@@ -242,10 +242,10 @@ async fn keys(agent: &Agent, path: &str) -> Result<BTreeSet<String>> {
 async fn wait_until_gone(agent: &Agent, path: &str, prefix: &str) -> Result<()> {
     wait_for_catalog(async || {
         let keys = keys(agent, path).await?;
-        let left = keys.iter().filter(|key| key.starts_with(prefix)).count();
+        let remaining = keys.iter().filter(|key| key.starts_with(prefix)).count();
         ensure!(
-            left == 0,
-            "{}{path} still has {left} deregistered services",
+            remaining == 0,
+            "{}{path} still has {remaining} deregistered services",
             agent.http()
         );
         Ok(())

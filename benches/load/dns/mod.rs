@@ -56,10 +56,10 @@ impl Cost {
             Load::Saturating(question) => {
                 let mut generator = Generator::new(server, question)?;
                 let start = monotonic();
-                let mut counts = generator.closed_loop(time, WINDOW)?;
+                let mut stats = generator.closed_loop(time, WINDOW)?;
                 let elapsed = start.elapsed();
-                generator.drain(&mut counts);
-                (counts.responses(), elapsed)
+                generator.drain(&mut stats);
+                (stats.responses(), elapsed)
             }
             Load::Dnsperf(questions) => (dnsperf(server, questions, time)?, time),
         };

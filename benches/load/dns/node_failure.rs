@@ -49,24 +49,24 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         } else {
             Duration::ZERO
         };
-        let mut counts = LoadStats::default();
+        let mut stats = LoadStats::default();
         let changes = std::thread::scope(|scope| {
             let changes = scope.spawn(|| fail_and_recover(&mut engine, change_time));
-            generator.open_loop(rate, options.time, &mut counts)?;
+            generator.open_loop(rate, options.time, &mut stats)?;
             changes.join().expect("the thread does not panic")
         })?;
-        generator.drain(&mut counts);
-        Ok((counts, changes))
+        generator.drain(&mut stats);
+        Ok((stats, changes))
     };
     let results = interleave(options.rounds, &mut [false, true], measure).await?;
 
     let columns = ["nothing changes", "the node fails and recovers"];
     let mut table = Table::new(format!("DNS at {rate:.0} queries/s while"), columns);
-    table.sum("answered", &results, |(counts, _)| counts.responses());
-    table.sum("lost", &results, |(counts, _)| {
-        counts.sent.saturating_sub(counts.responses())
+    table.sum("answered", &results, |(stats, _)| stats.responses());
+    table.sum("lost", &results, |(stats, _)| {
+        stats.sent.saturating_sub(stats.responses())
     });
-    table.latencies("latency", &results, |(counts, _)| &counts.latencies);
+    table.latencies("latency", &results, |(stats, _)| &stats.latencies);
     table.sum("changes", &results, |(_, changes)| changes.len());
     table.latencies("a change is published in", &results, |(_, changes)| changes);
     table.print();

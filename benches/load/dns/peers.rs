@@ -261,8 +261,9 @@ fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
     };
     let mut table = Table::new("CPU per response", loads);
     for (first, second, target) in RATIOS {
-        if let Some((above, below)) = micros(first).zip(micros(second)) {
-            let ratios = [0, 1].map(|index| format!("{:.2}", above[index] / below[index]));
+        if let Some((numerator, denominator)) = micros(first).zip(micros(second)) {
+            let ratios =
+                [0, 1].map(|index| format!("{:.2}", numerator[index] / denominator[index]));
             table
                 .row(format!("{first} / {second}"), ratios)
                 .target(target);

@@ -54,10 +54,10 @@ fn overload(
 ) -> Result<()> {
     engine.take_outcomes()?;
     let (memory_before, drops) = (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
-    let mut counts = LoadStats::default();
-    generator.open_loop(2.0 * saturation, time, &mut counts)?;
-    let goodput = per_second(counts.responses(), time);
-    generator.drain(&mut counts);
+    let mut stats = LoadStats::default();
+    generator.open_loop(2.0 * saturation, time, &mut stats)?;
+    let goodput = per_second(stats.responses(), time);
+    generator.drain(&mut stats);
     let (outcomes, memory) = (engine.take_outcomes()?, engine.daemon.resident_bytes()?);
     let drops = generator.kernel_drops()? - drops;
 
@@ -69,13 +69,13 @@ fn overload(
         )]
     };
     table
-        .row("offered", share(per_second(counts.sent, time)))
+        .row("offered", share(per_second(stats.sent, time)))
         .target("200 %");
     table.row("goodput", share(goodput)).target(">= 90 %");
     table
-        .row("latency: p50, p99, max", [&counts.latencies])
+        .row("latency: p50, p99, max", [&stats.latencies])
         .target("p99 <= 10 ms");
-    let (sent, received) = (counts.sent, counts.responses());
+    let (sent, received) = (stats.sent, stats.responses());
     let (answered, shed, dropped) = (outcomes.answered, outcomes.shed, outcomes.kernel_dropped);
     let missing = |total: usize, known: usize| [total.cast_signed() - known.cast_signed()];
     let title =
@@ -94,26 +94,26 @@ fn overload(
 }
 
 fn pause(engine: &mut Engine, generator: &mut Generator, rate: f64) -> Result<()> {
-    let mut counts = LoadStats::default();
-    generator.open_loop(rate, PAUSE, &mut counts)?;
+    let mut stats = LoadStats::default();
+    generator.open_loop(rate, PAUSE, &mut stats)?;
     engine.daemon.process.signal(Signal::SIGSTOP)?;
-    generator.open_loop(rate, PAUSE, &mut counts)?;
+    generator.open_loop(rate, PAUSE, &mut stats)?;
     engine.daemon.process.signal(Signal::SIGCONT)?;
-    generator.open_loop(rate, 2 * PAUSE, &mut counts)?;
-    generator.drain(&mut counts);
+    generator.open_loop(rate, 2 * PAUSE, &mut stats)?;
+    generator.drain(&mut stats);
     let outcomes = engine.take_outcomes()?;
 
     let mut table = Table::new(
         format!("SIGSTOP for {PAUSE:?} at half of saturation"),
         ["result"],
     );
-    table.row("sent", [counts.sent]);
+    table.row("sent", [stats.sent]);
     table.row("answered", [outcomes.answered]);
     table.row("shed", [outcomes.shed]);
     table.row("kernel-dropped", [outcomes.kernel_dropped]);
-    let late = counts.latencies.count_above(DEADLINE);
+    let late = stats.latencies.count_above(DEADLINE);
     table.row(format!("answered later than {DEADLINE:?}"), [late]);
-    table.row("latency: p50, p99, max", [&counts.latencies]);
+    table.row("latency: p50, p99, max", [&stats.latencies]);
     table.print();
     Ok(())
 }

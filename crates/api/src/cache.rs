@@ -74,12 +74,16 @@ impl Caches {
                 // indexes were reset, and the caller must be told.
                 if timeout(
                     FUTURE_INDEX_WAIT,
-                    versions.wait_for(|it| it.index >= min_index),
+                    versions.wait_for(|version| version.index >= min_index),
                 )
                 .await
                 .is_ok()
                 {
-                    drop(versions.wait_for(|it| it.index != min_index).await);
+                    drop(
+                        versions
+                            .wait_for(|version| version.index != min_index)
+                            .await,
+                    );
                 }
             };
             // A timeout is not an error: a blocking query then returns the unchanged response.

@@ -84,11 +84,11 @@ impl Api {
     /// Creates the API of a client agent, which forwards calls to `servers`.
     pub fn for_client(config: Config, servers: Servers) -> Self {
         let config = Arc::new(config);
-        let remote = |servers| Arc::new(Forwarder::new(servers, Arc::clone(&config)));
+        let forwarder = |servers| Arc::new(Forwarder::new(servers, Arc::clone(&config)));
         Self {
             role: Role::Client {
-                relays: remote(servers.as_relays()),
-                local: remote(servers),
+                relays: forwarder(servers.as_relays()),
+                local: forwarder(servers),
             },
             authorizer: Arc::new(AllowAll),
             capacity: Arc::default(),
@@ -164,8 +164,8 @@ impl Api {
                     (RowSource::State(state), meta)
                 }
                 // Boxed, or this large future would inflate every blocking query on a server.
-                Ok(Route::Forward(remote)) => {
-                    Box::pin(self.read_remote(Ok(remote), context, &method, &encoded)).await?
+                Ok(Route::Forward(forwarder)) => {
+                    Box::pin(self.read_remote(Ok(forwarder), context, &method, &encoded)).await?
                 }
                 Err(error) => {
                     Box::pin(self.read_remote(Err(error), context, &method, &encoded)).await?
@@ -197,7 +197,7 @@ impl Api {
     /// failed, the first argument is an error, but the response may still be cached.
     async fn read_remote<M: Read>(
         &self,
-        remote: Result<Arc<Forwarder>, MethodError>,
+        forwarder: Result<Arc<Forwarder>, MethodError>,
         context: &RequestContext,
         method: &M,
         request: &[u8],
@@ -212,7 +212,7 @@ impl Api {
         {
             return Ok((RowSource::Forwarded(response), meta));
         }
-        forward_read(&*remote?, context, method, request).await
+        forward_read(&*forwarder?, context, method, request).await
     }
 
     /// Executes a write. A forwarded write is authorized by the server, because the required
@@ -234,9 +234,9 @@ impl Api {
                 )?;
                 method.run(server, context).await
             }
-            Route::Forward(remote) => {
+            Route::Forward(forwarder) => {
                 let request = method.encode_request();
-                let reply = Box::pin(remote.write(context, M::METHOD, &request)).await?;
+                let reply = Box::pin(forwarder.write(context, M::METHOD, &request)).await?;
                 Ok(decode(&reply)?)
             }
         }
@@ -264,8 +264,8 @@ impl Api {
         self.authorize(&context, M::required_permission().as_slice())?;
         match self.route(&context)? {
             Route::Local(server) => Ok(M::respond(server)),
-            Route::Forward(remote) => Ok(decode(
-                &remote.read(&context, M::METHOD, &encode(&())).await?,
+            Route::Forward(forwarder) => Ok(decode(
+                &forwarder.read(&context, M::METHOD, &encode(&())).await?,
             )?),
         }
     }
@@ -348,10 +348,10 @@ impl Api {
 
     /// Returns whether a request is forwarded to servers that may run Consul.
     pub(super) fn may_reach_consul(&self, context: &RequestContext) -> bool {
-        matches!(self.route(context), Ok(Route::Forward(remote)) if remote.has_consul_servers())
+        matches!(self.route(context), Ok(Route::Forward(forwarder)) if forwarder.has_consul_servers())
     }
 
-    fn remote(&self) -> Option<&Forwarder> {
+    fn local_forwarder(&self) -> Option<&Forwarder> {
         match &self.role {
             Role::Server(_) => None,
             Role::Client { local, .. } => Some(local),
@@ -373,13 +373,13 @@ impl Api {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Option<Views> {
-        let start = views::Dependencies {
+        let dependencies = views::Dependencies {
             writer,
             reader,
-            source: Arc::new(self.remote()?.clone()),
+            source: Arc::new(self.local_forwarder()?.clone()),
             on_contact: Arc::new(on_contact),
         };
-        let views = Views::start(views::Config::default(), start, metrics, tasks);
+        let views = Views::start(views::Config::default(), dependencies, metrics, tasks);
         // The same views serve `?cached` reads.
         self.caches.local.get_or_init(|| views.clone());
         Some(views)
@@ -403,7 +403,7 @@ impl Api {
             }
         };
         let on_contact = Arc::new(on_contact);
-        let start = views::Dependencies {
+        let dependencies = views::Dependencies {
             writer,
             reader,
             source,
@@ -412,7 +412,7 @@ impl Api {
         // Use a throwaway registry: the agent's view metrics cover only its own datacenter.
         Ok(Views::start(
             views::Config::remote(),
-            start,
+            dependencies,
             &Metrics::new(),
             tasks,
         ))
@@ -440,7 +440,7 @@ impl Api {
 
     /// Returns the number of servers that a client agent knows, or `None` on a server.
     pub fn known_servers(&self) -> Option<usize> {
-        self.remote().map(Forwarder::server_count)
+        self.local_forwarder().map(Forwarder::server_count)
     }
 
     /// Returns the limits on keys, transactions and sessions.
@@ -488,22 +488,24 @@ impl Api {
 }
 
 async fn forward_read<M: Read>(
-    remote: &Forwarder,
+    forwarder: &Forwarder,
     context: &RequestContext,
     method: &M,
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
     // Consul's servers cannot evaluate this selection, so fetch all instances and evaluate it here.
-    if method.needs_full_catalog_from_consul() && remote.has_consul_servers() {
+    if method.needs_full_catalog_from_consul() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
         let mut watches_checks = false;
         for scope in method.scopes(&State::default()) {
             watches_checks |= scope.into() == Scope::from(WatchKey::Checks);
         }
-        let (state, meta) = remote.fetch_all_instances(context, watches_checks).await?;
+        let (state, meta) = forwarder
+            .fetch_all_instances(context, watches_checks)
+            .await?;
         return Ok((RowSource::State(Arc::new(state)), meta));
     }
-    let bytes = remote.read(context, M::METHOD, request).await?;
+    let bytes = forwarder.read(context, M::METHOD, request).await?;
     let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
     Ok((RowSource::Forwarded(bytes.into()), meta))
 }

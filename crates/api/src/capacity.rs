@@ -89,12 +89,12 @@ impl Capacity {
     /// Registers a gauge for each limit.
     pub fn register_metrics(&self, metrics: &Metrics) {
         for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
-            let part = budget.table;
+            let table = budget.table;
             #[expect(clippy::cast_precision_loss, reason = "a metric value")]
             metrics.register_gauge_fn(
-                &format!("{part}_max_bytes"),
+                &format!("{table}_max_bytes"),
                 &format!(
-                    "Bytes of {part}_bytes at which new entries are rejected; 0 means unlimited"
+                    "Bytes of {table}_bytes at which new entries are rejected; 0 means unlimited"
                 ),
                 move || budget.max_bytes() as f64,
             );
@@ -159,7 +159,8 @@ impl Capacity {
         // An update replaces the stored entry, so only its growth counts.
         let admit_growth = |registrations: &[&mut Registration]| {
             let growth = |it: &&mut Registration| {
-                stored_node(catalog, it).map_or(0, |host| host.growth(it, MAINTENANCE_BYTES))
+                stored_node(catalog, it)
+                    .map_or(0, |node_entry| node_entry.growth(it, MAINTENANCE_BYTES))
             };
             match registrations.iter().map(growth).sum::<u64>() {
                 0 => Ok(None),
@@ -206,7 +207,7 @@ impl TableBudget {
         bytes: u64,
         entry: &str,
     ) -> Result<CapacityPermit, TableFullError> {
-        let before = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
+        let in_flight_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
         // Create the permit first, so that a rejection releases the reservation by dropping it.
         let permit = CapacityPermit {
             budget: Arc::clone(self),
@@ -214,18 +215,20 @@ impl TableBudget {
         };
         // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
         // never missed.
-        let (table, held, limit) = (
+        let (table, used_bytes, limit) = (
             self.table,
             (self.stored_bytes)(&reader.state()),
             self.max_bytes(),
         );
-        if self.should_warn(held, limit) {
+        if self.should_warn(used_bytes, limit) {
             tracing::warn!(
-                "the {table} table uses {held} bytes of memory; at {limit} new entries will be rejected \
+                "the {table} table uses {used_bytes} bytes of memory; at {limit} new entries will be rejected \
                  (limits.{table}_max_bytes)"
             );
         }
-        let bytes = held.saturating_add(before).saturating_add(bytes);
+        let bytes = used_bytes
+            .saturating_add(in_flight_bytes)
+            .saturating_add(bytes);
         if limit == 0 || bytes <= limit {
             return Ok(permit);
         }
@@ -239,13 +242,13 @@ impl TableBudget {
 
     /// Returns whether the table has just reached 80% of its limit. The warning is rearmed once
     /// usage falls below 70%.
-    fn should_warn(&self, held: u64, limit: u64) -> bool {
+    fn should_warn(&self, used_bytes: u64, limit: u64) -> bool {
         let tenth = limit / 10;
         let is_warned = self.has_warned.load(Ordering::Relaxed);
-        if is_warned && (limit == 0 || held < tenth * 7) {
+        if is_warned && (limit == 0 || used_bytes < tenth * 7) {
             self.has_warned.store(false, Ordering::Relaxed);
         }
-        let is_near = limit > 0 && held >= tenth * 8;
+        let is_near = limit > 0 && used_bytes >= tenth * 8;
         // Only one of several concurrent writes logs the warning.
         is_near && !is_warned && !self.has_warned.swap(true, Ordering::Relaxed)
     }
@@ -266,9 +269,9 @@ fn stored_node<'a>(
 /// check with the new status, its output truncated to the stored length. The reason of a new
 /// maintenance check is truncated too.
 fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
-    let host = stored_node(catalog, registration);
+    let node_entry = stored_node(catalog, registration);
     for check in &mut registration.checks {
-        match host.and_then(|host| host.check(&check.id)) {
+        match node_entry.and_then(|node_entry| node_entry.check(&check.id)) {
             Some(stored) if stored.check.status != check.status => {
                 *check = Check {
                     status: check.status,
@@ -293,16 +296,16 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
 /// Describes the first node, service or check that is not in `state`. Returns `None` if all are
 /// updates.
 fn first_new_entry(state: &Catalog, registration: &Registration) -> Option<String> {
-    let Some(host) = stored_node(state, registration) else {
+    let Some(node_entry) = stored_node(state, registration) else {
         return Some(format!("node {:?}", registration.node.name.as_str()));
     };
     if let Some(service) = &registration.service
-        && host.instance(&service.id).is_none()
+        && node_entry.instance(&service.id).is_none()
     {
         return Some(format!("service {:?}", service.id.as_str()));
     }
     let mut checks = registration.checks.iter();
-    let new = checks.find(|check| host.check(&check.id).is_none() && !is_maintenance(check));
+    let new = checks.find(|check| node_entry.check(&check.id).is_none() && !is_maintenance(check));
     new.map(|check| format!("check {:?}", check.id.as_str()))
 }
 
@@ -379,7 +382,7 @@ mod tests {
     #[test]
     fn warns_once_each_time_the_catalog_is_nearly_full() {
         let capacity = Capacity::default().catalog;
-        for (held, expected) in [
+        for (used_bytes, expected) in [
             (799, false),
             (800, true),
             (900, false),
@@ -388,7 +391,11 @@ mod tests {
             (699, false),
             (800, true),
         ] {
-            assert_eq!(capacity.should_warn(held, 1_000), expected, "{held}");
+            assert_eq!(
+                capacity.should_warn(used_bytes, 1_000),
+                expected,
+                "{used_bytes}"
+            );
         }
         assert!(!capacity.should_warn(u64::MAX, 0));
     }

@@ -76,9 +76,9 @@ impl Api {
 
     fn replicas(&self) -> Vec<Replica<'_>> {
         let mut replicas = Vec::from_iter(self.server().map(Replica::Local));
-        if let Some(remote) = self.other_servers() {
-            let others = remote.addresses().into_iter();
-            replicas.extend(others.map(|address| Replica::Peer(remote, address)));
+        if let Some(forwarder) = self.other_servers() {
+            let others = forwarder.addresses().into_iter();
+            replicas.extend(others.map(|address| Replica::Peer(forwarder, address)));
         }
         replicas
     }
@@ -134,7 +134,7 @@ impl Replica<'_> {
                 let check = state.catalog.node(node).and_then(|node| node.check(id));
                 Ok((check.is_some(), meta.index))
             }
-            Self::Peer(remote, address) => {
+            Self::Peer(forwarder, address) => {
                 let request = encode(&NodeRequest {
                     node: node.as_str().into(),
                     options: QueryOptions {
@@ -143,7 +143,7 @@ impl Replica<'_> {
                     },
                     ..NodeRequest::default()
                 });
-                let bytes = remote
+                let bytes = forwarder
                     .read_at(address, context, NodeChecks::METHOD, &request)
                     .await?;
                 let reply: NodeChecksReply<'_> = decode(&bytes)?;

@@ -43,7 +43,7 @@ struct Routes {
 /// use.
 #[derive(Debug)]
 struct RemoteDatacenter {
-    remote: Arc<Forwarder>,
+    forwarder: Arc<Forwarder>,
     addresses: ServerAddresses,
 }
 
@@ -83,11 +83,11 @@ impl WanRouter {
 
     /// Returns the client for a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
-        let remote = self
+        let forwarder = self
             .routes()
             .datacenters
             .get(datacenter)
-            .map(|it| Arc::clone(&it.remote));
+            .map(|it| Arc::clone(&it.forwarder));
         let is_in_datacenter = |member: &Member| {
             is_listed(member)
                 && member
@@ -95,12 +95,12 @@ impl WanRouter {
                     .get("dc")
                     .is_some_and(|it| it == datacenter.as_str())
         };
-        match remote {
-            Some(remote) if remote.server_count() > 0 => Ok(remote),
+        match forwarder {
+            Some(forwarder) if forwarder.server_count() > 0 => Ok(forwarder),
             // A gossip snapshot from before an upgrade lists servers without their ports.
             _ if self.pool.members().iter().any(is_in_datacenter) => {
-                let text = "Remote DC has no server currently reachable";
-                Err(RemoteError::Unavailable(text.to_owned()).into())
+                let message = "Remote DC has no server currently reachable";
+                Err(RemoteError::Unavailable(message.to_owned()).into())
             }
             _ => Err(MethodError::NoPathToDatacenter),
         }
@@ -112,8 +112,9 @@ impl WanRouter {
         self.routes()
             .datacenters
             .get(datacenter)
-            .is_none_or(|peer| {
-                peer.addresses.alive.is_empty() || peer.remote.servers.failed_recently(consistency)
+            .is_none_or(|route| {
+                route.addresses.alive.is_empty()
+                    || route.forwarder.servers.failed_recently(consistency)
             })
     }
 
@@ -132,24 +133,24 @@ impl WanRouter {
         if Arc::ptr_eq(&routes.members, &members) {
             return routes;
         }
-        let mut found = addresses_by_datacenter(&members);
+        let mut by_datacenter = addresses_by_datacenter(&members);
         // Calls within the local datacenter never go through the WAN pool.
-        found.remove(&self.config.datacenter);
-        for datacenter in found.keys() {
-            let peer = routes.datacenters.entry(datacenter.clone());
-            peer.or_insert_with(|| self.new_datacenter(datacenter));
+        by_datacenter.remove(&self.config.datacenter);
+        for datacenter in by_datacenter.keys() {
+            let route = routes.datacenters.entry(datacenter.clone());
+            route.or_insert_with(|| self.new_datacenter(datacenter));
         }
-        routes.datacenters.retain(|datacenter, peer| {
+        routes.datacenters.retain(|datacenter, route| {
             // A datacenter that is no longer listed gets an empty server list.
-            let new = found.remove(datacenter).unwrap_or_default();
-            if new != peer.addresses {
-                peer.remote.servers.set_consul(new.has_consul);
-                peer.remote.servers.set(&new.alive, &new.failed);
-                peer.addresses = new;
+            let new = by_datacenter.remove(datacenter).unwrap_or_default();
+            if new != route.addresses {
+                route.forwarder.servers.set_consul(new.has_consul);
+                route.forwarder.servers.set(&new.alive, &new.failed);
+                route.addresses = new;
             }
             // Retain an empty entry while its forwarder is in use, so that the users get the new
             // addresses if the datacenter returns.
-            peer.remote.server_count() > 0 || Arc::strong_count(&peer.remote) > 1
+            route.forwarder.server_count() > 0 || Arc::strong_count(&route.forwarder) > 1
         });
         routes.members = members;
         routes
@@ -158,9 +159,9 @@ impl WanRouter {
     fn new_datacenter(&self, datacenter: &Datacenter) -> RemoteDatacenter {
         let servers =
             Servers::for_datacenter(datacenter, &self.pool_config, &self.metrics, &self.tasks);
-        let remote = Forwarder::new(servers, Arc::clone(&self.config));
+        let forwarder = Forwarder::new(servers, Arc::clone(&self.config));
         RemoteDatacenter {
-            remote: Arc::new(remote.with_view_datacenter(datacenter.clone())),
+            forwarder: Arc::new(forwarder.with_view_datacenter(datacenter.clone())),
             addresses: ServerAddresses::default(),
         }
     }
@@ -179,9 +180,9 @@ fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAdd
     // Sort, so that unchanged addresses compare equal to the previous list.
     let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
-    let mut found: BTreeMap<_, ServerAddresses> = BTreeMap::new();
+    let mut by_datacenter: BTreeMap<_, ServerAddresses> = BTreeMap::new();
     for server in &servers {
-        let entry = found.entry(server.datacenter.clone()).or_default();
+        let entry = by_datacenter.entry(server.datacenter.clone()).or_default();
         entry.has_consul |= !server.is_herald();
         if is_alive(server) {
             entry.alive.push(server.address);
@@ -193,7 +194,7 @@ fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAdd
             entry.failed.push(server.address);
         }
     }
-    found
+    by_datacenter
 }
 
 /// Lists the local datacenter first, then the others by distance.
@@ -202,7 +203,7 @@ pub(super) fn sorted_by_distance(
     members: &[Member],
     distance: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<Datacenter> {
-    let mut found: BTreeMap<Datacenter, Vec<Duration>> = BTreeMap::new();
+    let mut by_datacenter: BTreeMap<Datacenter, Vec<Duration>> = BTreeMap::new();
     for member in members.iter().filter(|it| is_listed(it)) {
         // A remote agent's `dc` tag may not be a valid name.
         let Some(Ok(datacenter)) = member.tags.get("dc").map(|name| name.parse()) else {
@@ -210,10 +211,10 @@ pub(super) fn sorted_by_distance(
         };
         // A server without a coordinate counts as farthest.
         let distance = distance(&member.name).unwrap_or(Duration::MAX);
-        found.entry(datacenter).or_default().push(distance);
+        by_datacenter.entry(datacenter).or_default().push(distance);
     }
-    found.remove(&local);
-    let mut others: Vec<(Duration, Datacenter)> = found
+    by_datacenter.remove(&local);
+    let mut others: Vec<(Duration, Datacenter)> = by_datacenter
         .into_iter()
         .map(|(datacenter, distances)| (median(distances), datacenter))
         .collect();
@@ -256,8 +257,8 @@ mod tests {
     }
 
     fn names(members: &[Member], distance: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
-        let found = sorted_by_distance("dc1".parse().unwrap(), members, distance);
-        found.iter().map(ToString::to_string).collect()
+        let by_datacenter = sorted_by_distance("dc1".parse().unwrap(), members, distance);
+        by_datacenter.iter().map(ToString::to_string).collect()
     }
 
     #[test]

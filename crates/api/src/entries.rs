@@ -164,8 +164,8 @@ fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
     match operation {
         Operation::Register(registration) => {
             let node = || registration.node.name.clone();
-            let of_service = registration.service.as_ref();
-            let mut touched: Vec<EntryKey> = of_service
+            let registered_service = registration.service.as_ref();
+            let mut touched: Vec<EntryKey> = registered_service
                 .map(|it| (node(), service(it.id.as_str())))
                 .into_iter()
                 .collect();

@@ -109,8 +109,8 @@ impl MethodError {
     }
 
     /// Classifies an error message received from a server.
-    pub(super) fn from_server(text: &str) -> Self {
-        let inner = strip_hop_prefixes(text);
+    pub(super) fn from_server(message: &str) -> Self {
+        let inner = strip_hop_prefixes(message);
         // Callers match on these errors, so restore their variants instead of wrapping the message.
         if inner == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
@@ -119,19 +119,21 @@ impl MethodError {
         if let Some(miss) = misses.find(|miss| inner == miss.to_string()) {
             return miss.into();
         }
-        let has = |words| inner.contains(words);
+        let contains = |fragment| inner.contains(fragment);
         // Check for rejections first: they quote names, which may contain any words.
         let kind = match is_rejection_message(inner) {
             // Earlier builds name the limit by its old name.
-            true if has("_max_bytes)") || has("_octets_max)") => RemoteError::Full,
-            true if has("is reserved by node") => RemoteError::NameTaken,
+            true if contains("_max_bytes)") || contains("_octets_max)") => RemoteError::Full,
+            true if contains("is reserved by node") => RemoteError::NameTaken,
             true => RemoteError::Rejected,
-            false if has("Permission denied") || has("ACL not found") => RemoteError::Denied,
-            false if has("No cluster leader") => RemoteError::Unavailable,
+            false if contains("Permission denied") || contains("ACL not found") => {
+                RemoteError::Denied
+            }
+            false if contains("No cluster leader") => RemoteError::Unavailable,
             false => RemoteError::Failed,
         };
         // Add this hop's prefix, as a Consul agent does.
-        kind(format!("{HOP_PREFIX}{text}")).into()
+        kind(format!("{HOP_PREFIX}{message}")).into()
     }
 
     /// Returns whether this particular write was rejected, so that an immediate retry would fail
@@ -152,7 +154,7 @@ impl MethodError {
 
     /// Returns whether the called server does not implement the method.
     pub(super) fn is_unknown_method(&self) -> bool {
-        matches!(self, Self::Remote(RemoteError::Failed(text)) if strip_hop_prefixes(text).starts_with("rpc: can't find "))
+        matches!(self, Self::Remote(RemoteError::Failed(message)) if strip_hop_prefixes(message).starts_with("rpc: can't find "))
     }
 
     /// Returns whether a table has no capacity for a new entry.
@@ -185,23 +187,23 @@ impl From<MethodError> for ServiceError {
 }
 
 /// Strips the prefixes that forwarding hops have added to a message.
-fn strip_hop_prefixes(mut text: &str) -> &str {
-    while let Some(rest) = text.strip_prefix(HOP_PREFIX) {
-        text = rest;
+fn strip_hop_prefixes(mut message: &str) -> &str {
+    while let Some(rest) = message.strip_prefix(HOP_PREFIX) {
+        message = rest;
     }
-    text
+    message
 }
 
 /// Returns whether the message says that a server could not forward the call, as a Consul server
 /// does when its leader is dead.
-pub(super) fn is_forwarding_failure(text: &str) -> bool {
-    let inner = strip_hop_prefixes(text);
+pub(super) fn is_forwarding_failure(message: &str) -> bool {
+    let inner = strip_hop_prefixes(message);
     // A bare `EOF` counts only behind a hop prefix: the server's own outgoing call was cut off.
-    inner.starts_with(UNREACHABLE_PREFIX) || (inner != text && inner == "EOF")
+    inner.starts_with(UNREACHABLE_PREFIX) || (inner != message && inner == "EOF")
 }
 
 /// Returns whether the message says that the request is invalid.
-fn is_rejection_message(text: &str) -> bool {
+fn is_rejection_message(message: &str) -> bool {
     const PREFIXES: [&str; 8] = [
         "failed inserting ",
         "Must provide ",
@@ -212,14 +214,14 @@ fn is_rejection_message(text: &str) -> bool {
         "node name ",
         "service name ",
     ];
-    PREFIXES.iter().any(|known| text.starts_with(known))
+    PREFIXES.iter().any(|prefix| message.starts_with(prefix))
 }
 
 impl From<CallerError> for MethodError {
     fn from(error: CallerError) -> Self {
         match error {
             CallerError::NoServers => Self::NoServers,
-            CallerError::Call(CallError::Remote(text)) => Self::from_server(&text),
+            CallerError::Call(CallError::Remote(message)) => Self::from_server(&message),
             // The request was never sent, so no state changed.
             CallerError::Call(error @ CallError::Connect { .. }) => {
                 RemoteError::Unavailable(error.to_string()).into()

@@ -98,22 +98,23 @@ impl Api {
         };
         // Only a server can reach remote datacenters; a client agent skips them.
         let server = self.server().ok().filter(|_| !options.lan_only);
-        let others = server.iter().flat_map(|server| {
+        let remote_results = server.iter().flat_map(|server| {
             // The first datacenter is the local one, whose pool is queried directly.
-            let others = server.datacenters().into_iter().skip(1);
-            others.map(|it| {
+            let remote_results = server.datacenters().into_iter().skip(1);
+            remote_results.map(|it| {
                 server.query_remote_keyring(it, context, encode_request(operation, options))
             })
         });
-        let others = join_all(others.collect::<Vec<_>>());
+        let remote_results = join_all(remote_results.collect::<Vec<_>>());
         // Each query may wait for unresponsive members until it times out, so run them
         // concurrently.
-        let (wan, lan, others) = tokio::join!(query_wan, query(&membership.lan), others);
+        let (wan, lan, remote_results) =
+            tokio::join!(query_wan, query(&membership.lan), remote_results);
         let result = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
         let wan = wan.map(|report| result(true, report));
         wan.into_iter()
             .chain([result(false, lan)])
-            .chain(others)
+            .chain(remote_results)
             .collect()
     }
 }
@@ -141,8 +142,10 @@ impl Server {
             {
                 return Err(MethodError::invalid(UNVERIFIED_TLS_MESSAGE));
             }
-            let remote = self.remote(&datacenter)?;
-            let bytes = remote.write(&context, KEYRING_OPERATION, &request).await?;
+            let forwarder = self.remote(&datacenter)?;
+            let bytes = forwarder
+                .write(&context, KEYRING_OPERATION, &request)
+                .await?;
             let responses = decode::<KeyringReply<'_>>(&bytes)?.responses;
             // The WAN pool is shared and was already queried from here, so only the LAN result is
             // new.
@@ -280,9 +283,9 @@ impl PoolKeys {
 }
 
 /// Returns one line for each pool that failed, followed by one for each message from its members.
-pub fn keyring_errors(answers: &[PoolKeys]) -> Vec<String> {
+pub fn keyring_errors(results: &[PoolKeys]) -> Vec<String> {
     let mut lines = Vec::new();
-    for result in answers {
+    for result in results {
         let Some(error) = &result.error else {
             continue;
         };
@@ -299,11 +302,11 @@ mod tests {
     use crate::multi_error;
     use herald_gossip::serf::KeyResponse;
 
-    fn pool_keys(wan: bool, members: usize, answers: &[(&str, KeyResponse)]) -> PoolKeys {
-        let answers = answers.iter();
+    fn pool_keys(wan: bool, members: usize, results: &[(&str, KeyResponse)]) -> PoolKeys {
+        let results = results.iter();
         let report = KeyReport {
             members,
-            responses: answers
+            responses: results
                 .map(|(name, result)| ((*name).to_owned(), result.clone()))
                 .collect(),
         };
@@ -338,8 +341,8 @@ mod tests {
 
     #[test]
     fn keys_are_counted_across_members() {
-        let answers = [("n1", keys(&["YQ==", "Yg=="])), ("n2", keys(&["YQ=="]))];
-        let lan = pool_keys(false, 2, &answers);
+        let results = [("n1", keys(&["YQ==", "Yg=="])), ("n2", keys(&["YQ=="]))];
+        let lan = pool_keys(false, 2, &results);
         assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.keys, counts(&[("YQ==", 2), ("Yg==", 1)]));
         assert_eq!(lan.primary_keys, counts(&[("YQ==", 2)]));
@@ -349,11 +352,11 @@ mod tests {
     #[test]
     fn truncated_list_is_a_message_not_an_error() {
         let text = "truncated key list response, showing first 2 of 9 keys";
-        let cut = KeyResponse {
+        let truncated = KeyResponse {
             message: text.to_owned(),
             ..keys(&["YQ==", "Yg=="])
         };
-        let lan = pool_keys(false, 1, &[("n1", cut)]);
+        let lan = pool_keys(false, 1, &[("n1", truncated)]);
         assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.messages["n1"], text);
     }
@@ -361,14 +364,14 @@ mod tests {
     #[test]
     fn unencrypted_pools_return_consul_errors() {
         let message = "Keyring is empty (encryption not enabled)";
-        let silent = failure(message);
-        let answers = [
-            pool_keys(true, 1, &[("p1.dc1", silent.clone())]),
-            pool_keys(false, 3, &[("p1", silent.clone()), ("a-serf", silent)]),
+        let failed = failure(message);
+        let results = [
+            pool_keys(true, 1, &[("p1.dc1", failed.clone())]),
+            pool_keys(false, 3, &[("p1", failed.clone()), ("a-serf", failed)]),
         ];
-        assert_eq!(answers[1].primary_keys, counts(&[("", 2)]));
+        assert_eq!(results[1].primary_keys, counts(&[("", 2)]));
         assert_eq!(
-            multi_error(&keyring_errors(&answers)),
+            multi_error(&keyring_errors(&results)),
             "5 errors occurred:\n\
              \t* WAN error: 1/1 nodes reported failure\n\
              \t* p1.dc1: Keyring is empty (encryption not enabled)\n\
@@ -381,9 +384,9 @@ mod tests {
     #[test]
     fn unresponsive_members_are_counted() {
         let stopped = PoolKeys::new(true, &"dc1".parse().unwrap(), Err(PoolError::Stopped));
-        let silent = [pool_keys(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
+        let failed = [pool_keys(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
         assert_eq!(
-            keyring_errors(&silent),
+            keyring_errors(&failed),
             [
                 "dc1 (LAN) error: 1/2 nodes reported success",
                 "WAN error: the agent is stopping"
@@ -394,7 +397,7 @@ mod tests {
     #[test]
     fn relay_factor_is_limited() {
         assert!(KeyQueryOptions::new(MAX_RELAY_FACTOR, true).is_ok());
-        let more = KeyQueryOptions::new(MAX_RELAY_FACTOR + 1, false);
-        assert_eq!(more, Err(RelayFactorError));
+        let too_large = KeyQueryOptions::new(MAX_RELAY_FACTOR + 1, false);
+        assert_eq!(too_large, Err(RelayFactorError));
     }
 }

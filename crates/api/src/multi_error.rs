@@ -2,10 +2,10 @@
 
 /// Formats `errors` as a header with their count, followed by one line each.
 pub fn multi_error(errors: &[String]) -> String {
-    let head = match errors.len() {
+    let header = match errors.len() {
         1 => "1 error occurred:".to_owned(),
         count => format!("{count} errors occurred:"),
     };
     let lines = errors.iter().map(|error| format!("\n\t* {error}"));
-    std::iter::once(head).chain(lines).collect::<String>() + "\n\n"
+    std::iter::once(header).chain(lines).collect::<String>() + "\n\n"
 }

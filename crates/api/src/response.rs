@@ -58,7 +58,7 @@ impl<M: Read> ReadResponse<M> {
     ) -> Result<T, MethodError> {
         // A forwarded response occupies memory while it waits, so its bytes are reserved until it
         // is encoded.
-        let (size, _reservation) = match &self.source {
+        let (rows, _reservation) = match &self.source {
             RowSource::State(state) => (self.method.estimated_rows(state), None),
             RowSource::Forwarded(bytes) => (
                 bytes.len() / TYPICAL_ROW_BYTES,
@@ -66,7 +66,7 @@ impl<M: Read> ReadResponse<M> {
             ),
         };
         Ok(limiter
-            .run_sized(size, move || self.encode_now(encoder))
+            .run_sized(rows, move || self.encode_now(encoder))
             .await??)
     }
 

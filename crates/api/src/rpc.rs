@@ -59,12 +59,12 @@ impl RpcService {
         header: Header<'_>,
         call: Call<'_>,
     ) -> Result<RequestContext, ServiceError> {
-        let has_crossed = header.shared.crossed_wan;
+        let crossed_wan = header.shared.crossed_wan;
         let context = header.into_context(call.peer);
-        if has_crossed && self.api.is_remote(&context) {
-            let own = self.api.datacenter();
+        if crossed_wan && self.api.is_remote(&context) {
+            let local_datacenter = self.api.datacenter();
             return Err(ServiceError::Method(format!(
-                "{UNREACHABLE_PREFIX}the server at that address belongs to {own}"
+                "{UNREACHABLE_PREFIX}the server at that address belongs to {local_datacenter}"
             )));
         }
         Ok(context)
@@ -73,20 +73,20 @@ impl RpcService {
 
 /// Returns the table entry for a read.
 pub(super) const fn read<M: Read>() -> MethodEntry {
-    (M::METHOD, |methods, call| {
+    (M::METHOD, |service, call| {
         Box::pin(async move {
             // `read` does not borrow the request, so the block frees it before a blocking query
             // waits.
             let context;
             let response = {
                 let request = decode(call)?;
-                context = methods.context(call)?;
-                methods.api.read::<M>(&context, &request)
+                context = service.context(call)?;
+                service.api.read::<M>(&context, &request)
             };
             let response = response.await?;
             let meta = response.meta;
             Ok(response
-                .encode(&methods.limiter, move |rows| encode_response(meta, rows))
+                .encode(&service.limiter, move |rows| encode_response(meta, rows))
                 .await?)
         })
     })
@@ -94,24 +94,24 @@ pub(super) const fn read<M: Read>() -> MethodEntry {
 
 /// Returns the table entry for a write.
 pub(super) const fn write<M: Write>() -> MethodEntry {
-    (M::METHOD, |methods, call| {
+    (M::METHOD, |service, call| {
         Box::pin(async move {
             let (context, method) = {
                 let request = decode(call)?;
-                (methods.context(call)?, M::new(request)?)
+                (service.context(call)?, M::new(request)?)
             };
-            Ok(encode(&methods.api.write(&context, method).await?))
+            Ok(encode(&service.api.write(&context, method).await?))
         })
     })
 }
 
 /// Returns the table entry for a lookup.
 pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
-    (M::METHOD, |methods, call| {
+    (M::METHOD, |service, call| {
         Box::pin(async move {
             // A lookup such as `Status.Ping` may be sent without a header.
-            let context = methods.context_from_header(decode(call).unwrap_or_default(), call)?;
-            Ok(encode(&methods.api.lookup::<M>(&context).await?))
+            let context = service.context_from_header(decode(call).unwrap_or_default(), call)?;
+            Ok(encode(&service.api.lookup::<M>(&context).await?))
         })
     })
 }
@@ -149,13 +149,13 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
         count += 1;
     }
     // A list's length precedes it but is only known now. Go encodes an empty result as nil.
-    let mut head = Vec::new();
+    let mut length_prefix = Vec::new();
     if count == 0 {
-        Writer::old(&mut head).nil();
+        Writer::old(&mut length_prefix).nil();
     } else if M::LIST {
-        Writer::old(&mut head).array(count);
+        Writer::old(&mut length_prefix).array(count);
     }
-    out.splice(start..start, head);
+    out.splice(start..start, length_prefix);
     wire::record::write_pairs(after, &mut Writer::old(&mut out));
     out
 }

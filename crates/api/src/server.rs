@@ -83,8 +83,8 @@ impl Server {
     /// Returns this server's single instance of `T`, creating it on first use. Method groups use it
     /// for unreplicated state, such as writes waiting for a batch.
     pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut all = self.unreplicated.lock();
-        let value = all
+        let mut instances = self.unreplicated.lock();
+        let value = instances
             .entry(TypeId::of::<T>())
             .or_insert_with(|| Arc::<T>::default());
         Arc::clone(value)
@@ -144,12 +144,12 @@ impl Server {
             let indexes = scopes.iter().map(|scope| state.index_of(scope));
             // Never report 0: clients would take it for "no index" and stop blocking.
             let index = indexes.max().unwrap_or(Index(1));
-            let Some(last) = min_index.filter(|last| index <= *last) else {
+            let Some(seen_index) = min_index.filter(|seen_index| index <= *seen_index) else {
                 return Ok((state, ReadMeta { index, ..meta }));
             };
             // Release the state while waiting, or the query would pin an old version in memory.
             drop(state);
-            let is_ahead = || last > self.reader.applied().max(Index(1));
+            let is_ahead = || seen_index > self.reader.applied().max(Index(1));
             let was_ahead = is_ahead();
             let limit = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
             // Measure from the original start, so that wake-ups do not extend the wait.
@@ -181,11 +181,11 @@ impl Server {
         context: &RequestContext,
         operations: Vec<impl Into<Operation>>,
     ) -> Result<(Index, Vec<Reply>), MethodError> {
-        let newest = self.newest_kind.load(Ordering::Relaxed);
+        let newest_kind = self.newest_kind.load(Ordering::Relaxed);
         let command = Command::new(rand::rng().random(), operations);
         // Add the failover rows that the registrations imply, then fit the command to the oldest
         // server: every server must be able to apply every log entry.
-        let mut command = failover::with_policies(command).downgrade_to(newest)?;
+        let mut command = failover::with_policies(command).downgrade_to(newest_kind)?;
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
         // The permits travel with the proposal, so the bytes stay reserved even if the caller gives
         // up.

@@ -26,7 +26,7 @@ const WAIT: Duration = Duration::from_secs(160);
 async fn api(tasks: &Tasks) -> Api {
     let (writer, reader) = open_server();
     let metrics = Metrics::new();
-    let proposer = raft::start_single_node(writer, &metrics, tasks).await;
+    let raft_node = raft::start_single_node(writer, &metrics, tasks).await;
     let config = Config {
         datacenter: "dc1".parse().unwrap(),
         address: (Ipv4Addr::LOCALHOST, 8300).into(),
@@ -35,7 +35,7 @@ async fn api(tasks: &Tasks) -> Api {
         translate_wan_addrs: false,
         limits: crate::Limits::default(),
     };
-    Api::new(config, reader, proposer)
+    Api::new(config, reader, raft_node)
 }
 
 fn register(service: &str, port: u16) -> Vec<Operation> {
@@ -162,19 +162,22 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         assert!(parsed.is_full());
         error.to_string()
     };
-    let text = rejected(register("db", 1)).await;
+    let message = rejected(register("db", 1)).await;
     assert!(
-        text.starts_with("failed inserting service \"db\": "),
-        "{text}"
+        message.starts_with("failed inserting service \"db\": "),
+        "{message}"
     );
     assert!(
-        text.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"),
-        "{text}"
+        message.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"),
+        "{message}"
     );
     let mut checked = register("web", 1);
     add_check(&mut checked, "c", "web");
-    let text = rejected(checked).await;
-    assert!(text.starts_with("failed inserting check \"c\": "), "{text}");
+    let message = rejected(checked).await;
+    assert!(
+        message.starts_with("failed inserting check \"c\": "),
+        "{message}"
+    );
     write(&api, register("web", 2)).await;
     let mut maintained = register("web", 2);
     add_check(&mut maintained, "_service_maintenance:web", "web");
@@ -186,8 +189,11 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     )
     .await;
     assert_eq!(api.reader().catalog().bytes(), 0);
-    let text = rejected(register("web", 1)).await;
-    assert!(text.starts_with("failed inserting node \"n1\": "), "{text}");
+    let message = rejected(register("web", 1)).await;
+    assert!(
+        message.starts_with("failed inserting node \"n1\": "),
+        "{message}"
+    );
     api.capacity().catalog.set_max_bytes(0);
     write(&api, register("db", 1)).await;
     assert!(tasks.stop(Duration::from_secs(10)).await);

@@ -59,7 +59,7 @@ impl Utc {
     /// Converts a timestamp. Returns `None` if the timestamp is unknown.
     pub fn from_timestamp(time: Timestamp) -> Option<Self> {
         time.known()
-            .map(|it| Self::new(Duration::from_millis(it.0)))
+            .map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))
     }
 
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.

@@ -25,8 +25,8 @@ pub struct Target {
 impl Target {
     /// Creates a target. `host` may be in brackets, like an IPv6 address in a URL.
     pub fn new(host: &str, port: u16) -> Self {
-        let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-        let host = bare.unwrap_or(host).to_owned();
+        let unbracketed = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        let host = unbracketed.unwrap_or(host).to_owned();
         Self { host, port }
     }
 }
@@ -103,22 +103,23 @@ impl FromStr for HttpAddress {
             Some(path) => return Ok(Self::Socket(path.into())),
             None => {}
         }
-        let (bare, secure) = match text.strip_prefix("https://") {
-            Some(bare) => (bare, true),
+        let (unbracketed, secure) = match text.strip_prefix("https://") {
+            Some(unbracketed) => (unbracketed, true),
             None => (text.strip_prefix("http://").unwrap_or(text), false),
         };
-        let bare = bare.strip_suffix('/').unwrap_or(bare);
-        let (host, port) = match bare.rsplit_once(':') {
+        let unbracketed = unbracketed.strip_suffix('/').unwrap_or(unbracketed);
+        let (host, port) = match unbracketed.rsplit_once(':') {
             // The last colon of an IPv6 address without brackets does not start a port.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
                 (host, port.parse().map_err(|_| invalid())?)
             }
-            _ if secure => (bare, HTTPS_PORT),
-            _ => (bare, HTTP_PORT),
+            _ if secure => (unbracketed, HTTPS_PORT),
+            _ => (unbracketed, HTTP_PORT),
         };
         let target = Target::new(host, port);
         // Allow only what occurs in host names and IP addresses; `%` starts an IPv6 zone.
-        let allowed = |letter: char| letter.is_ascii_alphanumeric() || ".:-_%".contains(letter);
+        let allowed =
+            |character: char| character.is_ascii_alphanumeric() || ".:-_%".contains(character);
         if target.host.is_empty() || !target.host.chars().all(allowed) {
             return Err(invalid());
         }
@@ -159,10 +160,10 @@ mod tests {
             assert_eq!(text.parse::<HttpAddress>().unwrap().url("/x"), url);
         }
         for text in ["", ":8500", "host:port", "a/b:1", "host:70000", "unix://"] {
-            let refused = text.parse::<HttpAddress>().unwrap_err().to_string();
+            let error = text.parse::<HttpAddress>().unwrap_err().to_string();
             assert!(
-                refused.starts_with(&format!("address {text:?} is not")),
-                "{refused}"
+                error.starts_with(&format!("address {text:?} is not")),
+                "{error}"
             );
         }
     }

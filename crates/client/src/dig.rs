@@ -20,8 +20,12 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
     writeln!(formatter, ";; QUESTION SECTION:")?;
     for query in &message.queries {
         let name = query.name.to_ascii();
-        let (class, kind) = (query.query_class, query.query_type);
-        writeln!(formatter, ";{name}{}{class}\t{kind}", tabs(&name, 1, 4))?;
+        let (class, record_type) = (query.query_class, query.query_type);
+        writeln!(
+            formatter,
+            ";{name}{}{class}\t{record_type}",
+            tabs(&name, 1, 4)
+        )?;
     }
     for (name, records) in [
         ("ANSWER", &message.answers),
@@ -113,9 +117,12 @@ pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
 /// Formats a record as a line of a zone file.
 pub fn format_record(record: &Record) -> String {
     let name = record.name.to_ascii();
-    let (ttl, class, kind) = (record.ttl, record.dns_class, record.record_type());
+    let (ttl, class, record_type) = (record.ttl, record.dns_class, record.record_type());
     let data = format_rdata(&record.data);
-    format!("{name}{}{ttl}\t{class}\t{kind}\t{data}", tabs(&name, 0, 3))
+    format!(
+        "{name}{}{ttl}\t{class}\t{record_type}\t{data}",
+        tabs(&name, 0, 3)
+    )
 }
 
 /// Formats a record's data as in a zone file, with strings quoted (RFC 1035 §5.1).
@@ -136,8 +143,8 @@ fn quote(string: &[u8]) -> String {
 }
 
 /// Returns the tabs that pad `name`, plus a prefix of `prefix_bytes`, to tab stop `stop`.
-fn tabs(name: &str, before: usize, stop: usize) -> String {
-    let reached = (name.len() + before) / 8;
+fn tabs(name: &str, prefix_bytes: usize, stop: usize) -> String {
+    let reached = (name.len() + prefix_bytes) / 8;
     // A name that is longer than its column still needs one separator.
     "\t".repeat(stop.saturating_sub(reached).max(1))
 }

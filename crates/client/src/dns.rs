@@ -226,12 +226,13 @@ pub async fn send_pipelined(
     timeout: Duration,
 ) -> Result<Vec<Answer>, DnsQueryError> {
     // Answers are matched by id, so ids must be unique: count up from a random start.
-    let first = rand::random::<u16>();
-    let ids = |position: usize| first.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));
+    let first_id = rand::random::<u16>();
+    let id_at =
+        |position: usize| first_id.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));
     let mut bytes = Vec::new();
     for (position, question) in questions.iter().enumerate() {
         let mut message = question.message();
-        message.metadata.id = ids(position);
+        message.metadata.id = id_at(position);
         let message = message.to_vec().map_err(DnsQueryError::Encode)?;
         // A message with one question always fits the 16-bit length prefix.
         let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
@@ -256,7 +257,7 @@ pub async fn send_pipelined(
         .map(|message| decode(server, Transport::Tcp, message, started.elapsed()))
         .collect::<Result<Vec<_>, _>>()?;
     // The server may answer out of order.
-    answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first));
+    answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
     Ok(answers)
 }
 

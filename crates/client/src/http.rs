@@ -186,21 +186,21 @@ impl HttpClient {
         path: &str,
         body: Bytes,
     ) -> Result<HttpResponse, RequestError> {
-        let call = &RequestLabel(method, self.address.url(path));
+        let label = &RequestLabel(method, self.address.url(path));
         let request = self
-            .build_request(call, path, body)
-            .map_err(exchange_error(call))?;
+            .build_request(label, path, body)
+            .map_err(exchange_error(label))?;
         let exchange = async {
-            let response = exchange::send(self.connect(call).await?, request, None).await;
+            let response = exchange::send(self.connect(label).await?, request, None).await;
             collect(
-                call,
-                response.map_err(exchange_error(call))?,
+                label,
+                response.map_err(exchange_error(label))?,
                 MAX_BODY_BYTES,
             )
             .await
         };
         // One timeout covers connecting, sending and reading the whole body.
-        self.with_timeout(call, exchange).await?
+        self.with_timeout(label, exchange).await?
     }
 
     /// Sends a GET for `path` and passes each chunk of the body to `on_chunk` as it arrives, until
@@ -213,25 +213,25 @@ impl HttpClient {
         path: &str,
         mut on_chunk: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), RequestError> {
-        let call = &RequestLabel(Method::GET, self.address.url(path));
-        let request = self.build_request(call, path, Bytes::new());
-        let request = request.map_err(exchange_error(call))?;
-        let stream = self.with_timeout(call, self.connect(call)).await??;
+        let label = &RequestLabel(Method::GET, self.address.url(path));
+        let request = self.build_request(label, path, Bytes::new());
+        let request = request.map_err(exchange_error(label))?;
+        let stream = self.with_timeout(label, self.connect(label)).await??;
         let response = exchange::send(stream, request, None);
         let mut response = self
-            .with_timeout(call, response)
+            .with_timeout(label, response)
             .await?
-            .map_err(exchange_error(call))?;
+            .map_err(exchange_error(label))?;
         if response.status() != StatusCode::OK {
             // The body of an error is its reason, so it goes into the error and not to `on_chunk`.
-            let error_body = collect(call, response, MAX_ERROR_BODY_BYTES);
-            return require_ok(self.with_timeout(call, error_body).await??).map(drop);
+            let error_body = collect(label, response, MAX_ERROR_BODY_BYTES);
+            return require_ok(self.with_timeout(label, error_body).await??).map(drop);
         }
         while let Some(bytes) = response
             .body_mut()
             .next()
             .await
-            .map_err(exchange_error(call))?
+            .map_err(exchange_error(label))?
         {
             if on_chunk(&bytes).is_break() {
                 break;
@@ -243,15 +243,15 @@ impl HttpClient {
     /// Awaits one step of a request, subject to the request timeout.
     async fn with_timeout<F: Future>(
         &self,
-        call: &RequestLabel,
+        label: &RequestLabel,
         step: F,
     ) -> Result<F::Output, RequestError> {
         let result = tokio::time::timeout(self.timeout, step).await;
-        result.map_err(|_| RequestError::Timeout(call.clone(), self.timeout))
+        result.map_err(|_| RequestError::Timeout(label.clone(), self.timeout))
     }
 
-    async fn connect(&self, call: &RequestLabel) -> Result<Box<dyn IoStream>, RequestError> {
-        let unreachable = |error| RequestError::Connect(call.clone(), self.address.clone(), error);
+    async fn connect(&self, label: &RequestLabel) -> Result<Box<dyn IoStream>, RequestError> {
+        let unreachable = |error| RequestError::Connect(label.clone(), self.address.clone(), error);
         // An in-process client has only a placeholder address, which must not be dialed.
         if let Some(pipes) = &self.pipes {
             let (client_end, server_end) = tokio::io::duplex(PIPE_BUFFER_BYTES);
@@ -272,7 +272,7 @@ impl HttpClient {
         if !self.address.is_secure() {
             return Ok(Box::new(stream));
         }
-        let failed = |error| RequestError::Tls(call.clone(), error);
+        let failed = |error| RequestError::Tls(label.clone(), error);
         let tls = self.tls.as_ref();
         let tls = tls.ok_or_else(|| failed(io::Error::other("this client has no TLS settings")))?;
         Ok(Box::new(tls.connect(host, stream).await.map_err(failed)?))
@@ -280,7 +280,7 @@ impl HttpClient {
 
     fn build_request(
         &self,
-        call: &RequestLabel,
+        label: &RequestLabel,
         path: &str,
         body: Bytes,
     ) -> Result<Request<Full<Bytes>>, String> {
@@ -290,7 +290,7 @@ impl HttpClient {
             address => address.to_string(),
         };
         let mut request = Request::builder()
-            .method(call.0.clone())
+            .method(label.0.clone())
             .uri(path)
             .header(HOST, host)
             .header(USER_AGENT, concat!("herald/", env!("CARGO_PKG_VERSION")));
@@ -314,7 +314,7 @@ impl HttpClient {
 
 /// Reads a response with its whole body, up to `max_bytes`.
 async fn collect(
-    call: &RequestLabel,
+    label: &RequestLabel,
     response: Response<Body>,
     max_bytes: usize,
 ) -> Result<HttpResponse, RequestError> {
@@ -325,7 +325,7 @@ async fn collect(
         body: body
             .collect(max_bytes)
             .await
-            .map_err(exchange_error(call))?,
+            .map_err(exchange_error(label))?,
     })
 }
 
@@ -340,8 +340,8 @@ pub(super) fn require_ok(response: HttpResponse) -> Result<HttpResponse, Request
     }
 }
 
-fn exchange_error(call: &RequestLabel) -> impl Fn(String) -> RequestError {
-    |reason| RequestError::Exchange(call.clone(), reason)
+fn exchange_error(label: &RequestLabel) -> impl Fn(String) -> RequestError {
+    |reason| RequestError::Exchange(label.clone(), reason)
 }
 
 /// Appends `parameters`, if there are any, to `path` as a query string.

@@ -138,7 +138,7 @@ impl SessionClient {
         }
     }
 
-    fn path(&self, call: &str) -> String {
-        with_query(&format!("/v1/session/{call}"), &self.parameters)
+    fn path(&self, operation: &str) -> String {
+        with_query(&format!("/v1/session/{operation}"), &self.parameters)
     }
 }

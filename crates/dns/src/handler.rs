@@ -19,11 +19,11 @@ pub struct ReceivedQuery {
 }
 
 impl ReceivedQuery {
-    /// Returns the maximum answer size for a client that advertised the EDNS size `accepted`.
-    pub(super) fn max_answer_bytes(&self, accepted: Option<u16>, settings: &Settings) -> u16 {
+    /// Returns the maximum answer size for a client that advertised the EDNS size `edns_size`.
+    pub(super) fn max_answer_bytes(&self, edns_size: Option<u16>, settings: &Settings) -> u16 {
         match self.transport {
             Transport::Tcp => u16::MAX,
-            Transport::Udp => settings.max_datagram_bytes(self.source.ip(), accepted),
+            Transport::Udp => settings.max_datagram_bytes(self.source.ip(), edns_size),
         }
     }
 }

@@ -74,11 +74,14 @@ pub(crate) fn converged_pool(
 fn recovery(seed: u64) -> Result<RunStats, String> {
     let count = 3 + usize::try_from(seed % 12).expect("below 12");
     let mut network = converged_pool(seed, SwimConfig::lan(), count)?;
-    let slow = network.random_time(Duration::from_millis(200));
+    let extra_delay = network.random_time(Duration::from_millis(200));
     network.conditions = Conditions {
         loss: network.random.random_range(0.0..0.3),
         duplication: network.random.random_range(0.0..0.2),
-        delay: (Duration::from_micros(100), Duration::from_millis(1) + slow),
+        delay: (
+            Duration::from_micros(100),
+            Duration::from_millis(1) + extra_delay,
+        ),
     };
     for _ in 0..network.random.random_range(2..10) {
         inject_fault(&mut network);
@@ -99,24 +102,24 @@ fn recovery(seed: u64) -> Result<RunStats, String> {
 const LONGEST_PAUSE: Duration = Duration::from_secs(40);
 
 fn inject_fault(network: &mut Network) {
-    let (one, other) = (network.any_running(), network.any_running());
+    let (first, second) = (network.any_running(), network.any_running());
     match network.random.random_range(0..6) {
         0 => network.heal(),
-        1 => network.partition(one, other),
+        1 => network.partition(first, second),
         // Drop everything from one member, or everything to it.
-        2 => (0..network.len()).for_each(|index| network.partition(one, index)),
-        3 => (0..network.len()).for_each(|index| network.partition(index, one)),
+        2 => (0..network.len()).for_each(|index| network.partition(first, index)),
+        3 => (0..network.len()).for_each(|index| network.partition(index, first)),
         4 => {
             let time = network.random_time(LONGEST_PAUSE);
-            network.pause(one, time);
+            network.pause(first, time);
         }
         // Leave at least one member running to rejoin through.
-        _ if one != other => {
-            network.kill(one);
+        _ if first != second => {
+            network.kill(first);
             if network.random.random() {
                 let time = network.random_time(Duration::from_secs(20));
                 network.run_for(time);
-                network.restart(one, other);
+                network.restart(first, second);
             }
         }
         _ => {}

@@ -280,9 +280,12 @@ impl Vivaldi {
         // All nodes start at the origin, and need some direction in which to move apart.
         let random_vector: [f64; DIMENSIONS] =
             std::array::from_fn(|_| self.random.random_range(-0.5..0.5));
-        let long = length(&random_vector);
-        if long > ZERO_THRESHOLD {
-            return (random_vector.map(|component| component / long), 0.0);
+        let random_length = length(&random_vector);
+        if random_length > ZERO_THRESHOLD {
+            return (
+                random_vector.map(|component| component / random_length),
+                0.0,
+            );
         }
         // The random vector was nearly zero too. Fall back to the first axis.
         let mut first = [0.0; DIMENSIONS];
@@ -362,31 +365,31 @@ mod tests {
 
     #[test]
     fn implausible_samples_are_ignored() {
-        let mut locator = Vivaldi::new(1);
+        let mut vivaldi = Vivaldi::new(1);
         let node = name(1);
         for number in [f64::NAN, f64::INFINITY] {
             let mut other = Coordinate::ORIGIN;
             other.vector[3] = number;
-            let result = locator.measure(&node, other, Duration::from_millis(1));
+            let result = vivaldi.measure(&node, other, Duration::from_millis(1));
             assert_eq!(result, Err(SampleError::Coordinate));
         }
-        let long = MAX_ROUND_TRIP + Duration::from_nanos(1);
-        let result = locator.measure(&node, Coordinate::ORIGIN, long);
-        assert_eq!(result, Err(SampleError::RoundTrip(long)));
-        assert_eq!(locator.own(), Coordinate::ORIGIN);
-        assert_eq!(locator.peer_coordinate("n1"), None);
+        let random_length = MAX_ROUND_TRIP + Duration::from_nanos(1);
+        let result = vivaldi.measure(&node, Coordinate::ORIGIN, random_length);
+        assert_eq!(result, Err(SampleError::RoundTrip(random_length)));
+        assert_eq!(vivaldi.own(), Coordinate::ORIGIN);
+        assert_eq!(vivaldi.peer_coordinate("n1"), None);
     }
 
     #[test]
     fn overflow_resets_the_coordinate() {
-        let mut locator = Vivaldi::new(1);
+        let mut vivaldi = Vivaldi::new(1);
         let mut other = Coordinate::ORIGIN;
         other.vector = [1e308; DIMENSIONS];
-        locator
+        vivaldi
             .measure(&name(1), other, Duration::from_millis(1))
             .unwrap();
-        assert_eq!(locator.resets(), 1);
-        assert_eq!(locator.own(), Coordinate::ORIGIN);
+        assert_eq!(vivaldi.resets(), 1);
+        assert_eq!(vivaldi.own(), Coordinate::ORIGIN);
     }
 
     #[test]
@@ -405,27 +408,27 @@ mod tests {
 
     #[test]
     fn coincident_nodes_separate_to_the_round_trip() {
-        let mut locator = Vivaldi::new(7);
+        let mut vivaldi = Vivaldi::new(7);
         let other = Coordinate::ORIGIN;
         for _ in 0..200 {
-            locator
+            vivaldi
                 .measure(&name(1), other, Duration::from_millis(100))
                 .unwrap();
         }
-        let estimated = locator.own().distance(&other).as_secs_f64();
+        let estimated = vivaldi.own().distance(&other).as_secs_f64();
         assert!((estimated - 0.1).abs() < 0.005, "{estimated}");
-        assert!(locator.own().height >= MIN_HEIGHT);
+        assert!(vivaldi.own().height >= MIN_HEIGHT);
     }
 
     #[test]
     fn gravity_pulls_towards_the_origin() {
-        let mut locator = Vivaldi::new(7);
-        locator.own.vector[0] = 100.0;
-        let before = length(&locator.own.vector);
-        locator.apply_gravity();
-        assert!(length(&locator.own.vector) < before);
+        let mut vivaldi = Vivaldi::new(7);
+        vivaldi.own.vector[0] = 100.0;
+        let before = length(&vivaldi.own.vector);
+        vivaldi.apply_gravity();
+        assert!(length(&vivaldi.own.vector) < before);
         assert!(
-            locator.own.vector[1..]
+            vivaldi.own.vector[1..]
                 .iter()
                 .all(|component| *component == 0.0)
         );
@@ -434,12 +437,12 @@ mod tests {
     #[test]
     fn same_seed_gives_same_coordinate() {
         let run = |seed| {
-            let mut locator = Vivaldi::new(seed);
+            let mut vivaldi = Vivaldi::new(seed);
             for number in 0..10 {
                 let trip = Duration::from_millis(10 + number);
-                locator.measure(&name(1), Coordinate::ORIGIN, trip).unwrap();
+                vivaldi.measure(&name(1), Coordinate::ORIGIN, trip).unwrap();
             }
-            locator.own()
+            vivaldi.own()
         };
         assert_eq!(run(3), run(3));
         assert_ne!(run(3), run(4));
@@ -455,13 +458,13 @@ mod tests {
     #[test]
     fn estimates_converge_to_the_round_trips_of_a_network() {
         const NODES: usize = 12;
-        let mut locators: Vec<_> = (0..12).map(Vivaldi::new).collect();
+        let mut nodes: Vec<_> = (0..12).map(Vivaldi::new).collect();
         let mut random = StdRng::seed_from_u64(42);
         for _ in 0..1_000 {
             for one in 0..NODES {
                 let other = (one + random.random_range(1..NODES)) % NODES;
-                let remote = locators[other].own();
-                locators[one]
+                let remote = nodes[other].own();
+                nodes[one]
                     .measure(&name(other), remote, round_trip(one, other))
                     .unwrap();
             }
@@ -470,7 +473,7 @@ mod tests {
         for one in 0..NODES {
             for other in 0..one {
                 let truth = round_trip(one, other).as_secs_f64();
-                let estimate = locators[one].own().distance(&locators[other].own());
+                let estimate = nodes[one].own().distance(&nodes[other].own());
                 relative_error += (estimate.as_secs_f64() - truth).abs() / truth;
                 pairs += 1.0;
             }
@@ -480,7 +483,7 @@ mod tests {
             "mean error {}",
             relative_error / pairs
         );
-        assert!(locators.iter().all(|locator| locator.resets() == 0));
+        assert!(nodes.iter().all(|vivaldi| vivaldi.resets() == 0));
     }
 
     proptest! {
@@ -496,13 +499,13 @@ mod tests {
                 0..50,
             ),
         ) {
-            let mut locator = Vivaldi::new(1);
+            let mut vivaldi = Vivaldi::new(1);
             for (vector, number, micros) in measurements {
                 let other = Coordinate { vector, error: number, adjustment: number, height: number };
                 let trip = Duration::from_micros(micros);
-                locator.measure(&name(1), other, trip).unwrap();
-                prop_assert!(locator.own().is_valid());
-                prop_assert!(locator.own().height >= MIN_HEIGHT);
+                vivaldi.measure(&name(1), other, trip).unwrap();
+                prop_assert!(vivaldi.own().is_valid());
+                prop_assert!(vivaldi.own().height >= MIN_HEIGHT);
             }
         }
     }

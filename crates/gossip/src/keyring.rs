@@ -323,8 +323,8 @@ mod tests {
 
     #[test]
     fn debug_output_hides_keys() {
-        let shown = format!("{:?}", Keyring::new(Key::new(&[171; 16]).unwrap()));
-        assert!(!shown.contains("171") && !shown.contains("q6ur"));
+        let output = format!("{:?}", Keyring::new(Key::new(&[171; 16]).unwrap()));
+        assert!(!output.contains("171") && !output.contains("q6ur"));
     }
 
     #[test]

@@ -158,9 +158,15 @@ impl SnapshotFile {
 impl SavedState {
     /// Serializes the whole state as snapshot lines.
     fn lines(&self) -> String {
-        let members = self.alive.iter().map(|(name, at)| (name, Some(*at)));
+        let members = self
+            .alive
+            .iter()
+            .map(|(name, address)| (name, Some(*address)));
         let clocks = [self.clock, self.event_clock, self.query_clock];
-        let saved = self.members.iter().map(|(name, it)| (name, Some(it)));
+        let saved = self
+            .members
+            .iter()
+            .map(|(name, member)| (name, Some(member)));
         format_saved_members(saved) + &format_records(members, clocks.map(Some))
     }
 
@@ -213,9 +219,12 @@ impl SavedState {
 
 impl PendingRecords {
     fn lines(&self) -> String {
-        let members = self.members.iter().map(|(name, at)| (name, *at));
+        let members = self.members.iter().map(|(name, address)| (name, *address));
         let clocks = [self.clocks.member, self.clocks.event, self.clocks.query];
-        let saved = self.saved.iter().map(|(name, it)| (name, it.as_ref()));
+        let saved = self
+            .saved
+            .iter()
+            .map(|(name, member)| (name, member.as_ref()));
         // `leave` comes last, because on replay it clears everything before it.
         format_saved_members(saved)
             + &format_records(members, clocks)
@@ -280,7 +289,7 @@ impl Snapshot {
     /// Writes queued records until `stopping` is cancelled, then flushes once more.
     pub(crate) async fn run_writer(
         self: Arc<Self>,
-        mut store: SnapshotFile,
+        mut snapshot_file: SnapshotFile,
         stopping: CancellationToken,
     ) {
         let mut failing = false;
@@ -291,8 +300,8 @@ impl Snapshot {
             };
             let pending = std::mem::take(&mut *self.lock());
             // The write syncs to disk, so the file moves to a blocking thread and back.
-            let write = move || (store.append(&pending), store);
-            let Ok((result, returned_store)) = tokio::task::spawn_blocking(write).await else {
+            let write = move || (snapshot_file.append(&pending), snapshot_file);
+            let Ok((result, returned_file)) = tokio::task::spawn_blocking(write).await else {
                 return; // The runtime is shutting down.
             };
             match result {
@@ -300,7 +309,7 @@ impl Snapshot {
                 // Log only the first of consecutive failures, as on a full disk.
                 Err(error) if !failing => {
                     failing = true;
-                    let path = returned_store.path.display();
+                    let path = returned_file.path.display();
                     tracing::error!("cannot write the snapshot {path}: {error}");
                 }
                 Err(_) => {}
@@ -308,7 +317,7 @@ impl Snapshot {
             if stop {
                 return;
             }
-            store = returned_store;
+            snapshot_file = returned_file;
             // Wait between writes, so that a burst of records shares one sync.
             tokio::select! {
                 () = stopping.cancelled() => {}
@@ -345,8 +354,8 @@ mod tests {
             directory
         }
         fn saved_state(&self, rejoin_after_leave: bool) -> SavedState {
-            let store = SnapshotFile::open(&self.file(), rejoin_after_leave);
-            store.unwrap().saved_state()
+            let snapshot_file = SnapshotFile::open(&self.file(), rejoin_after_leave);
+            snapshot_file.unwrap().saved_state()
         }
     }
 
@@ -405,8 +414,8 @@ mod tests {
     fn torn_line_does_not_corrupt_the_next() {
         let directory =
             TempDir::with_content("torn", "alive: z 10.0.0.9:1\nalive: torn 10.0.0.3:79");
-        let mut store = SnapshotFile::open(&directory.file(), false).unwrap();
-        store.append(&sample_records()).unwrap();
+        let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
+        snapshot_file.append(&sample_records()).unwrap();
         let names = Vec::from_iter(directory.saved_state(false).alive);
         let expected = [("a", "10.0.0.1:8301"), ("z", "10.0.0.9:1")];
         assert_eq!(
@@ -430,20 +439,20 @@ mod tests {
     #[test]
     fn compaction_preserves_state() {
         let directory = TempDir::new("compact");
-        let mut store = SnapshotFile::open(&directory.file(), false).unwrap();
+        let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
         let mut longest = 0;
         for clock in 0..1_000 {
             let many = |of| (0..20).map(move |n| (format!("{of}{n:030}").into(), None));
             let mut pending = sample_records();
             pending.members.extend(many('x'));
             pending.clocks.member = Some(clock);
-            store.append(&pending).unwrap();
+            snapshot_file.append(&pending).unwrap();
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }
         assert!(longest <= MIN_COMPACT_BYTES + 2_000, "{longest}");
-        let state = store.state.clone();
+        let state = snapshot_file.state.clone();
         assert_eq!(state.clock, 999);
-        drop(store);
+        drop(snapshot_file);
         assert_eq!(
             SnapshotFile::open(&directory.file(), false).unwrap().state,
             state
@@ -453,7 +462,7 @@ mod tests {
     #[tokio::test]
     async fn pending_records_are_flushed_on_shutdown() {
         let directory = TempDir::new("stop");
-        let store = SnapshotFile::open(&directory.file(), false).unwrap();
+        let snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
         let snapshot = Arc::new(Snapshot::default());
         snapshot.record(SnapshotRecord::Alive("a".into(), address("10.0.0.1:8301")));
         snapshot.record(SnapshotRecord::Alive(
@@ -463,7 +472,7 @@ mod tests {
         snapshot.record(SnapshotRecord::Clock(9));
         let stopping = CancellationToken::new();
         stopping.cancel();
-        snapshot.run_writer(store, stopping).await;
+        snapshot.run_writer(snapshot_file, stopping).await;
         let saved_state = directory.saved_state(false);
         assert_eq!(
             saved_state.alive,

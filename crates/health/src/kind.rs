@@ -202,11 +202,11 @@ impl CheckKind {
     /// # Errors
     /// The first rule that is violated.
     pub fn from_settings(settings: CheckSettings) -> Result<Self, CheckKindError> {
-        let alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
+        let is_alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let has_target = settings.has_target();
         let (interval, ttl) = (!settings.interval.is_zero(), !settings.ttl.is_zero());
         // The order of the arms decides which error is reported when several rules are violated.
-        match (has_target, alias) {
+        match (has_target, is_alias) {
             _ if interval && ttl => Err(CheckKindError::IntervalAndTtl),
             (true, _) if !interval => Err(CheckKindError::NoInterval),
             (true, true) => Err(CheckKindError::AliasWithInterval),
@@ -367,15 +367,15 @@ impl CheckSettings {
     }
 
     fn schedule(&self) -> Schedule {
-        let program = !self.args.is_empty() && self.http.is_empty();
+        let is_program = !self.args.is_empty() && self.http.is_empty();
         let timeout = match self.timeout {
-            Duration::ZERO if program => DEFAULT_SCRIPT_TIMEOUT,
+            Duration::ZERO if is_program => DEFAULT_SCRIPT_TIMEOUT,
             Duration::ZERO => DEFAULT_TIMEOUT,
-            given => given,
+            configured => configured,
         };
         if self.interval < MIN_INTERVAL {
-            let given = self.interval;
-            tracing::warn!("check interval {given:?} is too short, using {MIN_INTERVAL:?}");
+            let configured = self.interval;
+            tracing::warn!("check interval {configured:?} is too short, using {MIN_INTERVAL:?}");
         }
         Schedule {
             interval: self.interval.max(MIN_INTERVAL),
@@ -502,9 +502,9 @@ mod tests {
 
     #[test]
     fn standard_methods_are_upper_cased() {
-        for (given, expected) in [("Get", "GET"), ("", "GET"), ("purge", "purge")] {
+        for (configured, expected) in [("Get", "GET"), ("", "GET"), ("purge", "purge")] {
             let http = settings(|s| {
-                (s.http, s.interval, s.method) = ("http://a/".into(), TEN, given.into());
+                (s.http, s.interval, s.method) = ("http://a/".into(), TEN, configured.into());
             });
             let Ok(CheckKind::Http(_, http)) = CheckKind::from_settings(http) else {
                 panic!("not an HTTP check");

@@ -9,8 +9,8 @@ pub(super) fn truncate(text: &str, max_bytes: usize) -> Box<str> {
         return text.into();
     }
     let captured = truncate_utf8(text, max_bytes);
-    let (kept, total) = (captured.len(), text.len());
-    format!("{captured} ... (captured {kept} of {total} bytes)").into()
+    let (captured_bytes, total) = (captured.len(), text.len());
+    format!("{captured} ... (captured {captured_bytes} of {total} bytes)").into()
 }
 
 #[cfg(test)]

@@ -234,11 +234,11 @@ mod tests {
             (400, false)
         );
         assert_eq!(status_of(MethodError::NoPathToDatacenter), (400, false));
-        let refusal = CatalogError::MissingService {
+        let rejection = CatalogError::MissingService {
             node: "a".to_owned(),
         };
         assert_eq!(
-            status_of(MethodError::Rejected(refusal.into())),
+            status_of(MethodError::Rejected(rejection.into())),
             (400, false)
         );
     }

@@ -297,10 +297,10 @@ mod tests {
     async fn tokens_come_from_query_or_headers() {
         let request = || axum::http::Request::builder().uri("/");
         let token = |context: RequestContext| context.token.map(|token| token.to_string());
-        let own = context(request().header("X-Consul-Token", "a"))
+        let from_header = context(request().header("X-Consul-Token", "a"))
             .await
             .unwrap();
-        assert_eq!(token(own).as_deref(), Some("a"));
+        assert_eq!(token(from_header).as_deref(), Some("a"));
         let bearer = context(request().header("Authorization", "Bearer b"))
             .await
             .unwrap();

@@ -159,11 +159,11 @@ mod tests {
 
     #[test]
     fn flag_accepts_usual_spellings() {
-        let switch = |text| Query::parse(text).unwrap().flag("passing").ok();
-        assert_eq!(switch(""), Some(false));
-        assert_eq!(switch("passing"), Some(true));
-        assert_eq!(switch("passing=1"), Some(true));
-        assert_eq!(switch("passing=false"), Some(false));
-        assert_eq!(switch("passing=maybe"), None);
+        let flag = |text| Query::parse(text).unwrap().flag("passing").ok();
+        assert_eq!(flag(""), Some(false));
+        assert_eq!(flag("passing"), Some(true));
+        assert_eq!(flag("passing=1"), Some(true));
+        assert_eq!(flag("passing=false"), Some(false));
+        assert_eq!(flag("passing=maybe"), None);
     }
 }

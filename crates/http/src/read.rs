@@ -91,11 +91,11 @@ impl Get {
 
     /// Builds a request for the whole datacenter.
     pub(crate) fn datacenter_request(&self) -> Result<DatacenterRequest<'_>, ApiError> {
-        let all = self.selectors()?;
+        let selectors = self.selectors()?;
         Ok(DatacenterRequest {
-            node_meta: all.node_meta,
-            source: all.source,
-            options: all.options,
+            node_meta: selectors.node_meta,
+            source: selectors.source,
+            options: selectors.options,
             ..DatacenterRequest::default()
         })
     }

@@ -118,14 +118,15 @@ impl Routes {
     pub(crate) fn into_router(self, groups: &[RouteGroup], app: SharedApp) -> Router {
         // A route layer runs only for matched paths, and each group gets its own with its own
         // resource.
-        let wrap = |routes: Self, guard| {
-            routes
-                .router
-                .route_layer(from_fn_with_state((app.clone(), guard), common_middleware))
+        let wrap = |routes: Self, required| {
+            routes.router.route_layer(from_fn_with_state(
+                (app.clone(), required),
+                common_middleware,
+            ))
         };
         let groups = groups
             .iter()
-            .map(|(add, guard)| wrap(add(Self::default()), *guard));
+            .map(|(add, required)| wrap(add(Self::default()), *required));
         groups
             .fold(wrap(self, None), Router::merge)
             .fallback(unsupported::fallback)
@@ -139,8 +140,11 @@ impl Routes {
         allow: &'static str,
     ) -> Self {
         // Catches an endpoint that was implemented but left in the unsupported list.
-        let absent = unsupported::reason(path);
-        debug_assert!(absent.is_none(), "{path} is listed as unsupported");
+        let unsupported_reason = unsupported::reason(path);
+        debug_assert!(
+            unsupported_reason.is_none(),
+            "{path} is listed as unsupported"
+        );
         let methods = methods
             .options(async move || [(ALLOW, allow)])
             .fallback(async move |method: Method| method_not_allowed(&method, allow));
@@ -163,7 +167,7 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
 /// Middleware for every route. Checks the body size, namespace and permissions before the handler
 /// runs, then indents and compresses the response and adds the common headers.
 async fn common_middleware(
-    State((app, guard)): State<(SharedApp, Option<Resource>)>,
+    State((app, required)): State<(SharedApp, Option<Resource>)>,
     tail: Result<RawPathParams, RawPathParamsRejection>,
     mut request: Request,
     next: Next,
@@ -186,7 +190,7 @@ async fn common_middleware(
     )
     .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
     .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
-    .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
+    .and_then(|query| authorize(&app, required, &request, &query).map(|()| query))
     .and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
@@ -207,15 +211,15 @@ async fn common_middleware(
     response
 }
 
-/// Requires read permission on all of `guard` for safe methods such as GET, and write permission
+/// Requires read permission on all of `required` for safe methods such as GET, and write permission
 /// for others.
 fn authorize(
     app: &SharedApp,
-    guard: Option<Resource>,
+    required: Option<Resource>,
     request: &Request,
     query: &Query,
 ) -> Result<(), ApiError> {
-    if let Some(resource) = guard {
+    if let Some(resource) = required {
         let context = RequestContext {
             token: token(request.headers(), query),
             ..RequestContext::default()
@@ -232,23 +236,23 @@ fn authorize(
 /// Rejects any namespace but the default one, the namespace header with any value, and any
 /// partition.
 fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_given = |key: &&&str| query.get_non_empty(key).is_some();
-    let names_other = |key: &&str| {
+    let is_set = |key: &&&str| query.get_non_empty(key).is_some();
+    let is_non_default = |key: &&str| {
         query
             .get_non_empty(key)
             .is_some_and(|name| name != "default")
     };
     // The wording is that of Consul's community edition.
-    let (source, what) = if let Some(key) = ["ns", "namespace"].iter().find(|key| names_other(key))
-    {
-        (format!("query parameter: \"{key}\""), "Namespaces")
-    } else if headers.contains_key(NAMESPACE) {
-        ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
-    } else if let Some(key) = ["partition", "ap"].iter().find(|key| is_given(key)) {
-        (format!("query parameter: \"{key}\""), "Partitions")
-    } else {
-        return Ok(());
-    };
+    let (source, what) =
+        if let Some(key) = ["ns", "namespace"].iter().find(|key| is_non_default(key)) {
+            (format!("query parameter: \"{key}\""), "Namespaces")
+        } else if headers.contains_key(NAMESPACE) {
+            ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
+        } else if let Some(key) = ["partition", "ap"].iter().find(|key| is_set(key)) {
+            (format!("query parameter: \"{key}\""), "Partitions")
+        } else {
+            return Ok(());
+        };
     Err(ApiError::bad_request(format!(
         "Bad request: Invalid {source} - {what} are a Consul Enterprise feature"
     )))
@@ -270,7 +274,7 @@ async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -
         return ApiError::internal("response body ended early").into_response();
     };
     let bytes = collected.to_bytes();
-    let work = move || {
+    let transform = move || {
         let bytes = if pretty {
             json::indent(&bytes).into()
         } else {
@@ -286,9 +290,9 @@ async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -
     // A large body would stall the other requests on this runtime thread.
     let inline = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
     let bytes = if inline {
-        work()
+        transform()
     } else {
-        match tokio::task::spawn_blocking(work).await {
+        match tokio::task::spawn_blocking(transform).await {
             Ok(bytes) => bytes,
             Err(_) => {
                 return ApiError::internal("agent is stopping")
@@ -326,14 +330,14 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
         .flat_map(|value| value.split(','))
         .any(|coding| {
             let mut parts = coding.split(';').map(str::trim);
-            let named = parts
+            let is_gzip = parts
                 .next()
                 .is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
             let rejected = parts.any(|part| {
                 let weight = part.strip_prefix("q=").or_else(|| part.strip_prefix("Q="));
                 weight.is_some_and(|weight| weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0))
             });
-            named && !rejected
+            is_gzip && !rejected
         })
 }
 

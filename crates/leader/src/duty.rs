@@ -44,12 +44,12 @@ pub(super) trait Duty: Sized + Send + 'static {
                     // A duty that is done waits for the next leadership.
                     std::future::pending().await
                 };
-                let raft_runs = tokio::select! {
+                let is_raft_running = tokio::select! {
                     never = work => never,
                     lost = status.wait_for(|status| !status.is_leader()) => lost.is_ok(),
                 };
                 // The status channel closes only when Raft has stopped.
-                if !raft_runs {
+                if !is_raft_running {
                     return;
                 }
                 self.step_down().await;

@@ -36,8 +36,8 @@ impl Announcer {
     async fn announce(&self) -> Option<()> {
         let (raft, status) = (&self.0, self.0.status());
         raft.timestamps_enabled().then_some(())?;
-        let own = status.servers.iter().find(|it| it.id == raft.id())?;
-        let name: NodeName = own.peer.name.parse().ok()?;
+        let local_server = status.servers.iter().find(|it| it.id == raft.id())?;
+        let name: NodeName = local_server.peer.name.parse().ok()?;
         propose(raft, Operation::RecordLeader(name, status.term)).await
     }
 }

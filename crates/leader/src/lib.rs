@@ -71,14 +71,14 @@ pub fn start(
 
 /// Bootstraps a cluster if so configured, and starts the duty that manages the voters.
 pub fn start_servers(
-    own: LocalServer,
+    local: LocalServer,
     members: impl MemberSource + Clone,
     raft: &Raft,
     tasks: &Tasks,
 ) {
-    tasks.spawn(bootstrap::run(own.clone(), members.clone(), raft.clone()));
+    tasks.spawn(bootstrap::run(local.clone(), members.clone(), raft.clone()));
     let voters = voters::VoterReconciler {
-        own,
+        local,
         members,
         raft: raft.clone(),
     };

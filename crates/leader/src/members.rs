@@ -82,10 +82,15 @@ pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
 pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
     let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
-    let (able, older): (Vec<_>, Vec<_>) = servers.partition(|it| it.max_command_kind >= Some(kind));
-    let is_able = |id| able.iter().any(|it| it.id.map(ServerId::from) == Some(id));
+    let (capable, older): (Vec<_>, Vec<_>) =
+        servers.partition(|it| it.max_command_kind >= Some(kind));
+    let is_capable = |id| {
+        capable
+            .iter()
+            .any(|it| it.id.map(ServerId::from) == Some(id))
+    };
     // An older server outside the cluster counts too, because it would be added.
-    older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_able(it.id))
+    older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_capable(it.id))
 }
 
 /// Waits for a change. Never completes once the sender is gone.

@@ -121,9 +121,11 @@ impl<M: MemberSource> Publisher<M> {
         }
         // The current time usually exceeds earlier serials, even those of a secondary that is down.
         let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
-        let theirs = serials.iter().map(|(_, serial)| *serial);
+        let secondary_serials = serials.iter().map(|(_, serial)| *serial);
         let version = Version {
-            serial: theirs.map(Serial::next).fold(time, Serial::later),
+            serial: secondary_serials
+                .map(Serial::next)
+                .fold(time, Serial::later),
             settings: Arc::clone(&config.settings),
         };
         propose(&self.raft, Operation::Zone(version)).await?;
@@ -163,6 +165,6 @@ impl<M: MemberSource> Publisher<M> {
 /// Queries a secondary for its serial, over TCP to prevent spoofed answers.
 async fn query_serial(secondary: SocketAddr, domain: &str) -> Option<Serial> {
     let question = format!("{domain} SOA").parse().ok()?;
-    let answer = send_query(secondary, Transport::Tcp, &question, SOA_QUERY_TIMEOUT).await;
-    answer.ok()?.serial().map(Serial)
+    let response = send_query(secondary, Transport::Tcp, &question, SOA_QUERY_TIMEOUT).await;
+    response.ok()?.serial().map(Serial)
 }

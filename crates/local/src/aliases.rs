@@ -26,15 +26,15 @@ impl AliasIndex {
         }
     }
 
-    pub(super) fn add(&mut self, id: &CheckId, mechanism: &CheckKind) {
-        if let Some(target) = self.target(mechanism) {
+    pub(super) fn add(&mut self, id: &CheckId, kind: &CheckKind) {
+        if let Some(target) = self.target(kind) {
             let aliases = self.by_target.entry(target).or_default();
             aliases.insert(id.clone());
         }
     }
 
-    pub(super) fn remove(&mut self, id: &CheckId, mechanism: &CheckKind) {
-        let Some(target) = self.target(mechanism) else {
+    pub(super) fn remove(&mut self, id: &CheckId, kind: &CheckKind) {
+        let Some(target) = self.target(kind) else {
             return;
         };
         if let Some(aliases) = self.by_target.get_mut(&target) {
@@ -62,14 +62,14 @@ impl AliasIndex {
 
     /// Returns the local target of an alias, or `None` if the check is not an alias or watches
     /// another node.
-    fn target(&self, mechanism: &CheckKind) -> Option<Target> {
-        let CheckKind::Alias { node, service } = mechanism else {
+    fn target(&self, kind: &CheckKind) -> Option<Target> {
+        let CheckKind::Alias { node, service } = kind else {
             return None;
         };
-        let own = node.is_empty() || node.eq_ignore_ascii_case(self.node.as_str());
+        let is_local = node.is_empty() || node.eq_ignore_ascii_case(self.node.as_str());
         // Anything that is not a valid service ID, such as the empty string, targets the node.
         let target = service.parse().map_or(Target::Node, Target::Service);
-        own.then_some(target)
+        is_local.then_some(target)
     }
 }
 

@@ -37,7 +37,7 @@ pub struct CheckDefinition {
     /// The service it belongs to; `None` for a check of the node.
     pub service_id: Option<ServiceId>,
     /// How the check is run.
-    pub mechanism: CheckKind,
+    pub kind: CheckKind,
     /// Time in critical state after which the service is removed from this agent.
     pub deregister_critical_service_after: Option<Duration>,
     /// Consecutive successes before the check turns passing. Default 0.
@@ -52,14 +52,14 @@ pub struct CheckDefinition {
 
 impl CheckDefinition {
     /// Creates a check of the given kind, with defaults for everything else.
-    pub fn new(mechanism: CheckKind) -> Self {
+    pub fn new(kind: CheckKind) -> Self {
         Self {
             id: None,
             name: Box::default(),
             notes: Box::default(),
             status: None,
             service_id: None,
-            mechanism,
+            kind,
             deregister_critical_service_after: None,
             success_before_passing: 0,
             failures_before_warning: 0,
@@ -71,14 +71,14 @@ impl CheckDefinition {
     pub(super) fn limits(&self, max_output_bytes: usize) -> CheckLimits {
         // A node check has no service to deregister, so `reap_after` does not apply to it.
         CheckLimits {
-            ttl: self.mechanism.ttl(),
+            ttl: self.kind.ttl(),
             reap_after: self
                 .deregister_critical_service_after
                 .filter(|_| self.service_id.is_some()),
             max_output_bytes: self
                 .max_output_bytes
                 .map_or(max_output_bytes, |own| own.min(max_output_bytes)),
-            interval: self.mechanism.interval(),
+            interval: self.kind.interval(),
             success_before_passing: self.success_before_passing,
             failures_before_warning: self.failures_before_warning,
             failures_before_critical: self.failures_before_critical,
@@ -168,7 +168,7 @@ pub(super) mod tests {
             .iter()
             .map(|(id, check)| {
                 assert_eq!(*check.name, *"Service 'web' check");
-                (id.to_string(), check.mechanism.ttl().unwrap().as_secs())
+                (id.to_string(), check.kind.ttl().unwrap().as_secs())
             })
             .collect()
     }
@@ -229,8 +229,8 @@ pub(super) mod tests {
             address: Address::from_text("192.0.2.1"),
             port: 8080,
         };
-        let given = TaggedAddresses::from([("wan_ipv4".into(), own.clone())]);
-        service.tagged_addresses = Some(Box::new(given));
+        let explicit = TaggedAddresses::from([("wan_ipv4".into(), own.clone())]);
+        service.tagged_addresses = Some(Box::new(explicit));
         add_tagged_addresses(&mut service);
         let tagged = service.tagged_addresses.unwrap();
         assert_eq!(tagged.get("wan_ipv4"), Some(&own));

@@ -38,10 +38,10 @@ pub struct Located<T> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilesError {
     /// One definition cannot be registered.
-    #[error("{place}: {reason}")]
+    #[error("{location}: {reason}")]
     Rejected {
         /// File and line.
-        place: Box<str>,
+        location: Box<str>,
         /// The cause.
         #[source]
         reason: RegisterError,
@@ -84,10 +84,10 @@ fn read_definitions<D, T>(
 ) -> Vec<Located<T>> {
     fields.get_with(key, |all| {
         all.one_or_many(|field| {
-            let draft = field.object(read)?;
+            let raw = field.object(read)?;
             Some(Located {
                 location: field.node.location.to_string().into(),
-                definition: field.ok_or_reject(validate(draft))?,
+                definition: field.ok_or_reject(validate(raw))?,
             })
         })
     })

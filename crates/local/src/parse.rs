@@ -71,7 +71,7 @@ pub enum DefinitionError {
     },
     /// The settings do not describe a valid check.
     #[error("Invalid check: {0}")]
-    Mechanism(#[from] CheckKindError),
+    Kind(#[from] CheckKindError),
     /// The URL of an HTTP check is unusable, so the check would always be critical. Only
     /// [`CheckDefinition::validate_url`] returns this.
     #[error("Invalid check: HTTP must begin with http:// or https://, as in {example:?}")]
@@ -171,30 +171,30 @@ impl RawCheck {
     /// Reads a standalone check. In a file, its name defaults to its ID.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         ignored_field(fields, "Token");
-        let mut draft = Self::read(fields, "ID");
-        draft.service_id = fields.get("ServiceID");
-        if fields.dialect() == Dialect::File && draft.name.is_empty() {
-            draft.name.clone_from(&draft.id);
+        let mut raw = Self::read(fields, "ID");
+        raw.service_id = fields.get("ServiceID");
+        if fields.dialect() == Dialect::File && raw.name.is_empty() {
+            raw.name.clone_from(&raw.id);
         }
-        draft
+        raw
     }
 
     /// Reads a check nested in a service. An empty object is ignored.
     fn from_service_field(field: &mut Field<'_>) -> Option<Self> {
         let is_file = field.dialect() == Dialect::File;
-        let (owner, draft) = field.object(|fields| {
+        let (owner, raw) = field.object(|fields| {
             // A nested check belongs to the enclosing service, whatever its own `ServiceID` says.
             let id = if is_file { "ID" } else { "CheckID" };
             (ignored_field(fields, "ServiceID"), Self::read(fields, id))
         })?;
-        if owner.is_empty() && draft == Self::default() {
+        if owner.is_empty() && raw == Self::default() {
             return None;
         }
         if is_file {
             // The service validates it again, but validating here reports the check's own line.
-            field.ok_or_reject(draft.clone().into_definition())?;
+            field.ok_or_reject(raw.clone().into_definition())?;
         }
-        Some(draft)
+        Some(raw)
     }
 
     fn read(fields: &mut Fields<'_>, id: &'static str) -> Self {
@@ -245,7 +245,7 @@ impl RawCheck {
             service_id: parse_non_empty(&self.service_id)?,
             status: parse_non_empty(&self.status)
                 .map_err(|_| DefinitionError::ServiceCheckStatus)?,
-            mechanism: if self.is_maintenance {
+            kind: if self.is_maintenance {
                 CheckKind::Maintenance
             } else {
                 CheckKind::from_settings(self.settings)?
@@ -302,7 +302,7 @@ impl CheckDefinition {
     /// # Errors
     /// [`DefinitionError::Url`].
     pub fn validate_url(&self) -> Result<(), DefinitionError> {
-        match &self.mechanism {
+        match &self.kind {
             CheckKind::Http(_, http) => validate_url(&http.url),
             _ => Ok(()),
         }

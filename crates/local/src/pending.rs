@@ -19,13 +19,13 @@ pub(super) struct DirtyEntries {
 }
 
 impl DirtyEntries {
-    pub(super) fn new(max_length: usize) -> Self {
+    pub(super) fn new(max_len: usize) -> Self {
         Self {
             node: false,
             services: BTreeSet::new(),
             checks: BTreeSet::new(),
             needs_full_sync: false,
-            max_len: max_length,
+            max_len: max_len,
         }
     }
 
@@ -57,9 +57,9 @@ impl DirtyEntries {
     /// Adds the differences that a full sync found, ignoring the limit since they are about to be
     /// sent.
     pub(super) fn merge_unbounded(&mut self, other: Self) {
-        let max_length = std::mem::replace(&mut self.max_len, usize::MAX);
+        let max_len = std::mem::replace(&mut self.max_len, usize::MAX);
         self.merge(other);
-        self.max_len = max_length;
+        self.max_len = max_len;
     }
 
     /// Returns the number of IDs.

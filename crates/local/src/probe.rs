@@ -19,9 +19,9 @@ pub(super) struct AliasProbe {
 
 impl AliasResolver for AliasProbe {
     async fn resolve(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
-        let own = &self.shared.node_name;
+        let local_node = &self.shared.node_name;
         // This node's checks are read locally, where they are newer than in the catalog.
-        if node.is_empty() || node.eq_ignore_ascii_case(own.as_str()) {
+        if node.is_empty() || node.eq_ignore_ascii_case(local_node.as_str()) {
             return Ok(self.look_up_local(&self.shared.published.load(), service));
         }
         self.look_up_remote(node, service).await
@@ -47,7 +47,7 @@ impl AliasProbe {
         let others = checks.into_iter().filter(|local| {
             // Skip node-level aliases, which would otherwise keep each other stuck in their current
             // status.
-            let alias = matches!(local.definition.mechanism, CheckKind::Alias { .. });
+            let alias = matches!(local.definition.kind, CheckKind::Alias { .. });
             local.check.id != self.id && !(alias && local.check.service_id.is_none())
         });
         AliasTarget::Known(others.map(|local| to_aliased_check(&local.check)).collect())
@@ -71,11 +71,11 @@ impl AliasProbe {
         let Some(entry) = state.catalog.node(&name) else {
             return unknown(format!("Node {node} is not in the catalog"));
         };
-        let of_node = entry.node_checks();
+        let node_checks = entry.node_checks();
         if service.is_empty() {
             return Ok(AliasTarget::Known(
-                of_node
-                    .map(|found| to_aliased_check(&found.check))
+                node_checks
+                    .map(|entry_check| to_aliased_check(&entry_check.check))
                     .collect(),
             ));
         }
@@ -86,9 +86,11 @@ impl AliasProbe {
             ));
         };
         // As for a local service, the node's checks count towards the instance's health.
-        let checks = instance.checks.iter().chain(of_node);
+        let checks = instance.checks.iter().chain(node_checks);
         Ok(AliasTarget::Known(
-            checks.map(|found| to_aliased_check(&found.check)).collect(),
+            checks
+                .map(|entry_check| to_aliased_check(&entry_check.check))
+                .collect(),
         ))
     }
 }

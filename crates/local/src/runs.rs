@@ -50,34 +50,42 @@ pub(super) struct RunDispatcher {
 impl RunDispatcher {
     /// Spawns the dispatch task of each run class.
     pub(super) fn start(self, limits: &Limits) {
-        let all = Arc::new(Semaphore::new(limits.max_runs));
+        let all_permits = Arc::new(Semaphore::new(limits.max_runs));
         for (class, permits) in [
             (RunClass::Light, limits.max_runs),
             (RunClass::Heavy, limits.max_programs),
         ] {
             // One semaphore per class, so that slow programs cannot hold up the light checks.
-            let own = Arc::new(Semaphore::new(permits));
-            let runs = self.clone();
-            let all = Arc::clone(&all);
-            self.tasks
-                .spawn(async move { runs.dispatch(class, &own, &all).await });
+            let class_permits = Arc::new(Semaphore::new(permits));
+            let dispatcher = self.clone();
+            let all_permits = Arc::clone(&all_permits);
+            self.tasks.spawn(async move {
+                dispatcher
+                    .dispatch(class, &class_permits, &all_permits)
+                    .await
+            });
         }
     }
 
-    async fn dispatch(&self, class: RunClass, own: &Arc<Semaphore>, all: &Arc<Semaphore>) {
+    async fn dispatch(
+        &self,
+        class: RunClass,
+        class_permits: &Arc<Semaphore>,
+        all_permits: &Arc<Semaphore>,
+    ) {
         loop {
             // Take the class permit first, so that runs wait in the queue, where they can still be
             // cancelled.
-            let permit = acquire_permit(own).await;
+            let permit = acquire_permit(class_permits).await;
             let job = self.next_due(class).await;
             // Take the shared permit only once there is a job, or an idle class would hold one.
-            let permits = (permit, acquire_permit(all).await);
+            let permits = (permit, acquire_permit(all_permits).await);
             // Create the guard before spawning, so that the run is recorded even if the task never
             // starts.
             let guard = RunGuard::new(self, &job);
-            let runs = self.clone();
+            let dispatcher = self.clone();
             self.tasks.spawn(async move {
-                runs.execute(job, guard).await;
+                dispatcher.execute(job, guard).await;
                 drop(permits);
             });
         }
@@ -102,7 +110,7 @@ impl RunDispatcher {
         let address = Some(&service.address).filter(|address| !address.is_none());
         let address = address.unwrap_or(&node.address);
         definition
-            .mechanism
+            .kind
             .resolve_path(&address.to_string(), service.port)
     }
 
@@ -119,9 +127,9 @@ impl RunDispatcher {
             api: self.api.clone(),
             id: scheduled.id,
         };
-        let own = self.resolve_against_service(&definition);
-        let mechanism = own.as_ref().unwrap_or(&definition.mechanism);
-        let run = self.runner.run(mechanism, max_bytes, &probe);
+        let resolved = self.resolve_against_service(&definition);
+        let kind = resolved.as_ref().unwrap_or(&definition.kind);
+        let run = self.runner.run(kind, max_bytes, &probe);
         // If the check is removed or redefined meanwhile, abandon the run.
         let report = tokio::select! {
             report = run => Some(report),
@@ -147,14 +155,14 @@ struct RunGuard {
 }
 
 impl RunGuard {
-    fn new(runs: &RunDispatcher, job: &RunJob) -> Self {
-        runs.metrics.in_flight.inc();
+    fn new(dispatcher: &RunDispatcher, job: &RunJob) -> Self {
+        dispatcher.metrics.in_flight.inc();
         Self {
-            shared: Arc::clone(&runs.shared),
-            metrics: runs.metrics.clone(),
+            shared: Arc::clone(&dispatcher.shared),
+            metrics: dispatcher.metrics.clone(),
             id: job.run.id.clone(),
             number: job.run.number,
-            kind: job.definition.mechanism.check_type().as_str(),
+            kind: job.definition.kind.check_type().as_str(),
             report: None,
         }
     }

@@ -63,12 +63,12 @@ struct Run {
 }
 
 impl RunQueue {
-    pub(super) fn new(max_length: usize) -> Self {
+    pub(super) fn new(max_len: usize) -> Self {
         Self {
             light: VecDeque::new(),
             heavy: VecDeque::new(),
             runs: BTreeMap::new(),
-            max_len: max_length,
+            max_len: max_len,
             last_number: 0,
         }
     }

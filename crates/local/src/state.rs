@@ -81,9 +81,9 @@ impl LocalState {
 
     /// Returns the checks that determine a service's health, its own and the node's, in ID order.
     pub fn checks_affecting(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
-        let own = self.checks_by_service.get(&Some(service.clone()));
+        let ids_of_service = self.checks_by_service.get(&Some(service.clone()));
         let node = self.checks_by_service.get(&None);
-        let mut ids: Vec<_> = own.into_iter().chain(node).flatten().collect();
+        let mut ids: Vec<_> = ids_of_service.into_iter().chain(node).flatten().collect();
         ids.sort();
         ids.into_iter()
             .filter_map(|id| self.checks.get(id))
@@ -123,8 +123,8 @@ impl LocalState {
 
     /// Returns the IDs of a service's checks.
     pub(super) fn checks_of(&self, service: &ServiceId) -> Vec<CheckId> {
-        let own = self.checks_by_service.get(&Some(service.clone()));
-        own.into_iter().flatten().cloned().collect()
+        let ids_of_service = self.checks_by_service.get(&Some(service.clone()));
+        ids_of_service.into_iter().flatten().cloned().collect()
     }
 
     pub(super) fn put_check(&mut self, local: Arc<LocalCheck>) {
@@ -157,9 +157,9 @@ impl LocalState {
         };
         *self.count_mut(local.check.status) -= 1;
         let owner = &local.check.service_id;
-        if let Some(own) = self.checks_by_service.get_mut(owner) {
-            own.remove(id);
-            if own.is_empty() {
+        if let Some(ids_of_service) = self.checks_by_service.get_mut(owner) {
+            ids_of_service.remove(id);
+            if ids_of_service.is_empty() {
                 self.checks_by_service.remove(owner);
             }
         }

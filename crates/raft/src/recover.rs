@@ -115,8 +115,8 @@ impl StoppedServer {
     /// # Errors
     /// [`RecoverError::NoMembership`] or [`RecoverError::Io`]. The latter is safe to retry.
     pub async fn force_new_cluster(&mut self) -> Result<Peer, RecoverError> {
-        let own = self.servers.iter().find(|server| server.id == self.id);
-        let peer = own.ok_or(RecoverError::NoMembership)?.peer.clone();
+        let this_server = self.servers.iter().find(|server| server.id == self.id);
+        let peer = this_server.ok_or(RecoverError::NoMembership)?.peer.clone();
         let last = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
         let last_vote = self.log.read_vote().await?;
         let term = last_vote.map_or(0, |vote| vote.leader_id.term);

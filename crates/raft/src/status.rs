@@ -90,7 +90,7 @@ impl Status {
             Role::Leader => Some(Duration::ZERO),
             _ => self
                 .last_heard
-                .map(|then| now.saturating_duration_since(then)),
+                .map(|last_heard| now.saturating_duration_since(last_heard)),
         }
     }
 
@@ -102,9 +102,10 @@ impl Status {
     /// Returns whether the local server, `local_id`, holds a state that the cluster once had. A new
     /// server does not until it has caught up. A voter does, and so does a learner that has applied
     /// everything it knows to be committed.
-    pub fn has_state(&self, own: ServerId) -> bool {
-        let in_cluster =
-            |server: &Server| server.id == own && (server.voter || self.applied >= self.committed);
+    pub fn has_state(&self, local_id: ServerId) -> bool {
+        let in_cluster = |server: &Server| {
+            server.id == local_id && (server.voter || self.applied >= self.committed)
+        };
         let has_log = !self.log_incomplete && self.applied > Index::ZERO;
         self.is_leader() || (has_log && self.servers.iter().any(in_cluster))
     }

@@ -117,9 +117,9 @@ impl Server {
         match protocol_byte {
             protocol::RPC => {
                 self.metrics.accepted.with(["calls"]).inc();
-                let (source, carrier) =
+                let (context, transport) =
                     (self.peer_context(peer, verified), CallTransport::Connection);
-                self.calls.serve(connection, &source, carrier).await;
+                self.calls.serve(connection, &context, transport).await;
             }
             protocol::MUX => {
                 self.metrics.accepted.with(["session"]).inc();
@@ -165,9 +165,9 @@ impl Server {
         verified: bool,
     ) {
         // The quotas are per address, so a peer gains nothing by opening more muxes.
-        let source = Arc::new(self.peer_context(peer, verified));
+        let context = Arc::new(self.peer_context(peer, verified));
         let stream_quota = self.streams.for_address(peer.ip());
-        let accept = |stream| self.serve_stream(stream, &source, &stream_quota);
+        let accept = |stream| self.serve_stream(stream, &context, &stream_quota);
         let end = yamux::serve(connection, self.mux.clone(), accept).await;
         tracing::debug!("session with {peer} ended: {end}");
         self.metrics.muxes.with([end.into()]).inc();
@@ -177,7 +177,7 @@ impl Server {
     fn serve_stream(
         self: &Arc<Self>,
         stream: yamux::Stream,
-        source: &Arc<PeerContext>,
+        context: &Arc<PeerContext>,
         stream_quota: &Quota,
     ) {
         // Dropping a stream that is over the limit resets it.
@@ -186,7 +186,7 @@ impl Server {
             return;
         };
         let guards = (GaugeGuard::new(&self.metrics.streams), permit);
-        let (server, source) = (Arc::clone(self), Arc::clone(source));
+        let (server, context) = (Arc::clone(self), Arc::clone(context));
         // Boxed because a spawned future is stored twice, which would be most of an idle stream's
         // memory.
         self.tasks.spawn(Box::pin(async move {
@@ -195,7 +195,7 @@ impl Server {
             // Also resolves when the mux closes.
             let broken = stream.broken();
             tokio::select! {
-                () = server.calls.serve(stream, &source, CallTransport::Stream) => {}
+                () = server.calls.serve(stream, &context, CallTransport::Stream) => {}
                 () = broken => {}
             }
         }));

@@ -30,10 +30,10 @@ pub(super) fn set_socket_options(socket: &Socket) {
 /// Connecting or the TLS handshake failed. The message matches Consul's, which clients know.
 pub async fn dial(
     server: SocketAddr,
-    first: u8,
+    protocol_byte: u8,
     tls: Option<&Tls>,
 ) -> io::Result<Box<dyn IoStream>> {
-    dial_from(None, server, first, tls).await
+    dial_from(None, server, protocol_byte, tls).await
 }
 
 /// Like [`dial`], but binds to the local address `source` if one is given.
@@ -43,7 +43,7 @@ pub async fn dial(
 pub(super) async fn dial_from(
     source: Option<IpAddr>,
     server: SocketAddr,
-    first: u8,
+    protocol_byte: u8,
     tls: Option<&Tls>,
 ) -> io::Result<Box<dyn IoStream>> {
     let connected = connect(source, server).await;
@@ -57,7 +57,7 @@ pub(super) async fn dial_from(
             Box::new(tls.connect(connection).await?)
         }
     };
-    connection.write_u8(first).await?;
+    connection.write_u8(protocol_byte).await?;
     // TLS may buffer the byte, and the server closes a connection that stays silent.
     connection.flush().await?;
     Ok(connection)
@@ -79,13 +79,13 @@ async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpSt
 
 /// Returns the error for a connection attempt that timed out.
 pub(super) fn timeout_error(server: SocketAddr) -> io::Error {
-    let text = format!("dial tcp {server}: i/o timeout");
-    io::Error::new(io::ErrorKind::TimedOut, text)
+    let message = format!("dial tcp {server}: i/o timeout");
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 /// Rewords a connect error as Consul does, without the OS error number.
 fn connect_error(server: SocketAddr, error: &io::Error) -> io::Error {
-    let text = match error.kind() {
+    let message = match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::ConnectionReset => "connection reset by peer".to_owned(),
         io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
@@ -93,6 +93,6 @@ fn connect_error(server: SocketAddr, error: &io::Error) -> io::Error {
         io::ErrorKind::TimedOut => "connection timed out".to_owned(),
         _ => error.to_string(),
     };
-    let text = format!("dial tcp {server}: connect: {text}");
-    io::Error::new(error.kind(), text)
+    let message = format!("dial tcp {server}: connect: {message}");
+    io::Error::new(error.kind(), message)
 }

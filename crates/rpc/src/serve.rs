@@ -105,40 +105,40 @@ impl CallServer {
     pub(super) async fn serve(
         &self,
         stream: impl IoStream,
-        source: &PeerContext,
+        context: &PeerContext,
         transport: CallTransport,
     ) {
-        let mut incoming = ValueReader::new(stream, source.request_memory.clone());
-        let result = self.serve_calls(&mut incoming, source, transport).await;
+        let mut reader = ValueReader::new(stream, context.request_memory.clone());
+        let result = self.serve_calls(&mut reader, context, transport).await;
         // If the shutdown fails, the peer is gone.
-        let shutdown = incoming.stream().shutdown();
+        let shutdown = reader.stream().shutdown();
         drop(tokio::time::timeout(RESPONSE_TIMEOUT, shutdown).await);
         if let Err(error) = result {
-            tracing::debug!("stopped serving calls from {}: {error}", source.peer);
+            tracing::debug!("stopped serving calls from {}: {error}", context.peer);
             // Only a TCP connection is reset by unread data; a stream of a mux is not.
             if transport == CallTransport::Connection {
-                linger(incoming.stream()).await;
+                linger(reader.stream()).await;
             }
         }
     }
 
     async fn serve_calls(
         &self,
-        incoming: &mut ValueReader<impl IoStream>,
-        source: &PeerContext,
+        reader: &mut ValueReader<impl IoStream>,
+        context: &PeerContext,
         transport: CallTransport,
     ) -> Result<(), ServeError> {
         // An idle stream has no timeout; the request timeout starts at the first byte.
-        while incoming.wait_for_data().await? {
-            let request = self.receive(incoming);
+        while reader.wait_for_data().await? {
+            let request = self.receive(reader);
             let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
             let outcome = match body {
                 Ok(body) => {
-                    let call = self.call(&header.method, &body, source);
+                    let call = self.call(&header.method, &body, context);
                     match transport {
                         CallTransport::Stream => call.await,
                         CallTransport::Connection => {
-                            await_unless_disconnected(incoming, call).await?
+                            await_unless_disconnected(reader, call).await?
                         }
                     }
                 }
@@ -147,7 +147,7 @@ impl CallServer {
             };
             // After an invalid body, the start of the next request cannot be found.
             let must_close = matches!(outcome, Err(ServiceError::BadRequest(_)));
-            let sending = self.send(incoming.stream(), header, outcome, &source.response_memory);
+            let sending = self.send(reader.stream(), header, outcome, &context.response_memory);
             tokio::time::timeout(RESPONSE_TIMEOUT, sending).await??;
             if must_close {
                 return Err(ServeError::BadRequest);
@@ -160,15 +160,12 @@ impl CallServer {
     /// under the request's header.
     async fn receive(
         &self,
-        incoming: &mut ValueReader<impl IoStream>,
+        reader: &mut ValueReader<impl IoStream>,
     ) -> Result<(RequestHeader, Result<Vec<u8>, FrameError>), FrameError> {
         let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
-        let bytes = incoming
-            .next_value(MAX_HEADER_BYTES)
-            .await?
-            .ok_or_else(eof)?;
+        let bytes = reader.next_value(MAX_HEADER_BYTES).await?.ok_or_else(eof)?;
         let header = RequestHeader::read(&bytes)?;
-        let body = match incoming.next_value(self.max_request_bytes).await {
+        let body = match reader.next_value(self.max_request_bytes).await {
             Ok(body) => Ok(body.ok_or_else(eof)?),
             // On a failed connection there is nobody to respond to.
             Err(FrameError::Io(error)) => return Err(error.into()),
@@ -177,14 +174,14 @@ impl CallServer {
         Ok((header, body))
     }
 
-    async fn call(&self, method: &str, body: &[u8], source: &PeerContext) -> CallResult {
+    async fn call(&self, method: &str, body: &[u8], context: &PeerContext) -> CallResult {
         // This future is dropped if the caller disconnects, so only a guard can count that.
         let mut abandoned = AbandonGuard(Some(&self.metrics));
         let call = Call {
             method,
             body,
-            peer: source.peer,
-            verified: source.verified,
+            peer: context.peer,
+            verified: context.verified,
         };
         let outcome = self.service.call(call).await;
         abandoned.0 = None;
@@ -214,9 +211,13 @@ impl CallServer {
         // there.
         let Some(reservation) = quota.try_reserve(units) else {
             self.metrics.responses_rejected.inc();
-            let text = "rpc: too many large responses are waiting to be sent, try again";
-            return write_response(stream, header, Err(ServiceError::Method(text.to_owned())))
-                .await;
+            let message = "rpc: too many large responses are waiting to be sent, try again";
+            return write_response(
+                stream,
+                header,
+                Err(ServiceError::Method(message.to_owned())),
+            )
+            .await;
         };
         write_response(stream, header, outcome).await?;
         // The stream bounds whatever it still has buffered.
@@ -227,13 +228,13 @@ impl CallServer {
 
 /// Awaits `call`, unless the connection fails first.
 async fn await_unless_disconnected(
-    incoming: &mut ValueReader<impl IoStream>,
+    reader: &mut ValueReader<impl IoStream>,
     call: impl Future<Output = CallResult>,
 ) -> Result<CallResult, ServeError> {
     tokio::pin!(call);
     tokio::select! {
         outcome = &mut call => return Ok(outcome),
-        result = incoming.wait_for_eof() => result?,
+        result = reader.wait_for_eof() => result?,
     }
     // EOF may be only a half-close, so the caller gets more time to receive its response.
     Ok(tokio::time::timeout(HALF_CLOSED_TIMEOUT, call).await?)
@@ -267,26 +268,26 @@ async fn write_response(
 ) -> io::Result<()> {
     let (error, body) = match outcome {
         Ok(body) => (String::new(), body),
-        Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => {
+        Err(ServiceError::Method(message) | ServiceError::BadRequest(message)) => {
             // The caller reads a body after every header, even after an error.
-            (text, EMPTY_BODY.to_vec())
+            (message, EMPTY_BODY.to_vec())
         }
     };
     let coalesce = body.len() <= MAX_COALESCED_BYTES;
     let strings_len = error.len() + header.method.len();
-    let mut head = Vec::with_capacity(64 + strings_len + if coalesce { body.len() } else { 0 });
+    let mut buffer = Vec::with_capacity(64 + strings_len + if coalesce { body.len() } else { 0 });
     let header = ResponseHeader {
         error,
         method: header.method,
         sequence: header.sequence,
     };
-    header.write(&mut head);
+    header.write(&mut buffer);
     if coalesce {
-        head.extend_from_slice(&body);
+        buffer.extend_from_slice(&body);
         // Free the copied body now, since the write may wait for a slow peer.
         drop(body);
-        return stream.write_all(&head).await;
+        return stream.write_all(&buffer).await;
     }
-    stream.write_all(&head).await?;
+    stream.write_all(&buffer).await?;
     stream.write_all(&body).await
 }

@@ -108,8 +108,8 @@ impl TestServer {
     ) -> ServerStats {
         let mut stats = self.stats.subscribe();
         let waited = tokio::time::timeout(TIMEOUT, stats.wait_for(predicate)).await;
-        let found = waited.map(|found| found.unwrap().clone());
-        found.unwrap_or_else(|_| panic!("the server has seen {:?}", self.stats.borrow()))
+        let matched = waited.map(|matched| matched.unwrap().clone());
+        matched.unwrap_or_else(|_| panic!("the server has seen {:?}", self.stats.borrow()))
     }
 
     /// Returns what the server has observed so far.
@@ -162,7 +162,7 @@ async fn serve_calls(
             return false;
         };
         stats.send_modify(|stats| stats.calls.push(header.method.clone()));
-        let answer = match header.method.as_str() {
+        let reply = match header.method.as_str() {
             "Test.Park" => {
                 incoming.stream().broken().await;
                 return false;
@@ -178,7 +178,7 @@ async fn serve_calls(
             }
             method => response_for(method, header.sequence, &body),
         };
-        if incoming.stream().write_all(&answer).await.is_err() {
+        if incoming.stream().write_all(&reply).await.is_err() {
             return false;
         }
         if header.method == "Test.Half" {

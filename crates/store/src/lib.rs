@@ -207,12 +207,12 @@ impl Operation {
     fn encode_fields(&self, fields: &mut Record<'_>) {
         match self {
             Self::Catalog(operation) => operation.encode_fields(fields),
-            Self::Coordinate(locations) => fields.required(locations),
+            Self::Coordinate(coordinates) => fields.required(coordinates),
             Self::Key(operation) => fields.required(operation),
             Self::ExpireLockDelays(delays) => fields.required(delays),
             Self::Session(operation) => fields.required(operation),
             Self::Transaction(steps) => fields.required(steps),
-            Self::Query(operation) => operation.put_fields(fields),
+            Self::Query(operation) => operation.encode_fields(fields),
             Self::Time(time) => fields.required(time),
             Self::Failover(operation) => fields.required(operation),
             Self::Zone(version) => fields.required(version),
@@ -231,7 +231,7 @@ impl Operation {
             session::KIND => fields.required().map(Self::Session),
             txn::KIND => fields.required().map(Self::Transaction),
             query::PUT | query::DELETE => {
-                query::Operation::take_fields(kind, fields).map(Self::Query)
+                query::Operation::decode_fields(kind, fields).map(Self::Query)
             }
             history::KIND_TIME => fields.required().map(Self::Time),
             history::KIND_LEAD => Ok(Self::RecordLeader(fields.required()?, fields.required()?)),
@@ -372,8 +372,8 @@ impl State {
                 let applied = catalog.apply(operation, ctx.index, &published.catalog, changes);
                 applied.map_err(ApplyError::widen)?;
             }
-            Operation::Coordinate(locations) => {
-                self.coordinates.apply(locations, &self.catalog, ctx);
+            Operation::Coordinate(coordinates) => {
+                self.coordinates.apply(coordinates, &self.catalog, ctx);
             }
             Operation::Key(operation) => {
                 let applied = self.kv.apply(operation, &self.sessions, ctx);

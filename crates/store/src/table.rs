@@ -165,11 +165,11 @@ fn range<'a, V>(
 /// Returns the first string that sorts after all strings with `prefix`, if there is one.
 fn prefix_end(prefix: &str) -> Option<String> {
     // `char::MAX` has no successor, so increment the last character before any trailing ones.
-    let mut text = prefix.trim_end_matches(char::MAX).to_owned();
-    let last = text.pop()?;
+    let mut name = prefix.trim_end_matches(char::MAX).to_owned();
+    let last = name.pop()?;
     // A range of `char` skips the surrogate gap, which adding 1 would not.
-    text.extend((last..=char::MAX).nth(1));
-    Some(text)
+    name.extend((last..=char::MAX).nth(1));
+    Some(name)
 }
 
 /// Receives one snapshot entry, in the form of a function that writes its fields.
@@ -201,23 +201,23 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
         if names.table != NUMBER {
             return Index::ZERO;
         }
-        let text = str::from_utf8(&names.name).unwrap_or_default();
+        let name = str::from_utf8(&names.name).unwrap_or_default();
         if !names.is_prefix {
             let removed = || {
                 self.tombstones
-                    .get(text)
+                    .get(name)
                     .copied()
                     .unwrap_or(self.last_pruned)
             };
-            return self.get(text).map_or_else(removed, |row| row.modify_index);
+            return self.get(name).map_or_else(removed, |row| row.modify_index);
         }
         // The empty prefix covers the whole table, so no scan is needed.
-        if text.is_empty() {
+        if name.is_empty() {
             return self.last_change;
         }
         // Removals count too, or deleting the newest row would move the index backwards.
-        let removals = range(&self.tombstones, text).map(|(_, index)| *index);
-        let changes = self.list(text).map(|(_, row)| row.modify_index);
+        let removals = range(&self.tombstones, name).map(|(_, index)| *index);
+        let changes = self.list(name).map(|(_, row)| row.modify_index);
         changes.chain(removals).fold(self.last_pruned, Index::max)
     }
 
@@ -320,18 +320,18 @@ mod tests {
 
     #[test]
     fn removal_leaves_other_indexes_until_tombstone_is_pruned() {
-        type Remembering = Table<16, u64, 4>;
-        let (mut table, changed) = (Remembering::default(), &mut Vec::new());
+        type WithTombstones = Table<16, u64, 4>;
+        let (mut table, changed) = (WithTombstones::default(), &mut Vec::new());
         let mut seen = Vec::new();
         for number in 1..=8 {
             let (name, index) = (format!("a/{number}"), Index(number));
             table.put(&name, 0, &mut ApplyContext { index, changed });
             table.remove(&name, &mut ApplyContext { index, changed });
-            assert_eq!(table.index_of(&Remembering::prefix_scope("a/")), index);
-            seen.push(table.index_of(&Remembering::prefix_scope("b")).0);
+            assert_eq!(table.index_of(&WithTombstones::prefix_scope("a/")), index);
+            seen.push(table.index_of(&WithTombstones::prefix_scope("b")).0);
         }
         assert_eq!(seen, [0, 0, 0, 0, 3, 3, 3, 6]);
-        assert_eq!(table.index_of(&Remembering::name_scope("a/1")), Index(6));
+        assert_eq!(table.index_of(&WithTombstones::name_scope("a/1")), Index(6));
         assert_eq!((table.tombstones.len(), table.bytes()), (2, 0));
     }
 

@@ -55,12 +55,12 @@ impl Watches {
 
     /// Wakes the watchers of `key` if `has_changed` returns true. It is only called if there are
     /// watchers.
-    pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
+    pub(super) fn wake_if(&self, key: &Scope, has_changed: impl FnOnce(&Scope) -> bool) {
         // Clone the list out of the map, so that the predicate runs without the shard lock.
-        let waiting = self.lists.get(key).map(|entry| Arc::clone(&entry));
-        if let Some(waiting) = waiting.filter(|_| moved(key)) {
-            waiting.changes.fetch_add(1, Ordering::Release);
-            waiting.changed.notify_waiters();
+        let wait_list = self.lists.get(key).map(|entry| Arc::clone(&entry));
+        if let Some(wait_list) = wait_list.filter(|_| has_changed(key)) {
+            wait_list.changes.fetch_add(1, Ordering::Release);
+            wait_list.changed.notify_waiters();
         }
     }
 
@@ -121,8 +121,9 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         self.wait_list.watchers.fetch_sub(1, Ordering::Relaxed);
         // Check the count under the shard lock, because a new watcher may register concurrently.
-        let unused =
-            |_: &Scope, waiting: &mut Arc<WaitList>| waiting.watchers.load(Ordering::Relaxed) == 0;
+        let unused = |_: &Scope, wait_list: &mut Arc<WaitList>| {
+            wait_list.watchers.load(Ordering::Relaxed) == 0
+        };
         self.watches.lists.remove_if_mut(&self.key, unused);
         if let Some(shape) = self.key.shape() {
             let mut shapes = self.watches.lock_shapes();

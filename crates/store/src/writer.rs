@@ -169,9 +169,9 @@ impl Writer {
 
     fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
         // Compare indexes, because a rolled-back command leaves its watch keys in the batch.
-        let moved = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
+        let has_changed = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
         for scope in scopes {
-            self.shared.watches.wake_if(&scope, moved);
+            self.shared.watches.wake_if(&scope, has_changed);
         }
     }
 
@@ -230,8 +230,8 @@ fn apply_all(
 ) -> Result<Outcome, InvariantViolation> {
     // A single step is rejected before it mutates anything. Only several steps need a copy to roll
     // back to.
-    let changing = operations.iter().skip_while(|it| it.is_read_only());
-    let steps: usize = changing.map(Operation::step_count).sum();
+    let mutating = operations.iter().skip_while(|it| it.is_read_only());
+    let steps: usize = mutating.map(Operation::step_count).sum();
     let before = (steps > 1).then(|| state.clone());
     let (names_len, mut replies) = (changes.names.len(), Vec::new());
     for operation in operations {

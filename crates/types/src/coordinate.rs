@@ -82,7 +82,7 @@ impl Coordinate {
     /// Returns an upper bound on how much the distance to any other node has changed since
     /// `earlier`.
     pub fn drift_since(&self, earlier: &Self) -> Duration {
-        let offset = |it: &Self| it.height + it.adjustment;
+        let offset = |coordinate: &Self| coordinate.height + coordinate.adjustment;
         let seconds = self.euclidean_distance(earlier) + (offset(self) - offset(earlier)).abs();
         Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
     }
@@ -90,7 +90,7 @@ impl Coordinate {
     /// Returns the Euclidean distance between the two vectors.
     fn euclidean_distance(&self, other: &Self) -> f64 {
         let pairs = self.vector.iter().zip(&other.vector);
-        let square: f64 = pairs.map(|(own, other)| (own - other).powi(2)).sum();
+        let square: f64 = pairs.map(|(left, other)| (left - other).powi(2)).sum();
         square.sqrt()
     }
 

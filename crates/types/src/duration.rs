@@ -66,8 +66,8 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
         sum_components(text, unsigned)?
     };
     let seconds = u64::try_from(nanoseconds / SECOND).map_err(|_| invalid(text))?;
-    let rest = u32::try_from(nanoseconds % SECOND).map_err(|_| invalid(text))?;
-    let length = Duration::new(seconds, rest);
+    let remainder = u32::try_from(nanoseconds % SECOND).map_err(|_| invalid(text))?;
+    let length = Duration::new(seconds, remainder);
     // `-0s` is zero, not a negative duration.
     Ok(if negative && nanoseconds > 0 {
         SignedDuration::Negative(length)
@@ -119,13 +119,13 @@ fn invalid(text: &str) -> DurationError {
 
 /// Sums the components of a string such as `1h30m`, in nanoseconds.
 fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
-    let mut rest = unsigned;
+    let mut remainder = unsigned;
     let mut total = 0_u128;
-    if rest.is_empty() {
+    if remainder.is_empty() {
         return Err(invalid(text));
     }
-    while !rest.is_empty() {
-        let (number, after) = split_while(rest, |character| {
+    while !remainder.is_empty() {
+        let (number, after) = split_while(remainder, |character| {
             character.is_ascii_digit() || character == '.'
         });
         let (unit, after) = split_while(after, |character| {
@@ -137,14 +137,14 @@ fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
         if total > MAX_NANOSECONDS {
             return Err(invalid(text));
         }
-        rest = after;
+        remainder = after;
     }
     Ok(total)
 }
 
-fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
+fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
     let end = text
-        .find(|character| !belongs(character))
+        .find(|character| !predicate(character))
         .unwrap_or(text.len());
     text.split_at(end)
 }
@@ -201,26 +201,26 @@ mod tests {
 
     #[test]
     fn parses_durations_sent_by_real_clients() {
-        let forward = |milliseconds| {
+        let millis = |milliseconds| {
             Ok(SignedDuration::NonNegative(Duration::from_millis(
                 milliseconds,
             )))
         };
-        assert_eq!(parse("10s"), forward(10_000));
-        assert_eq!(parse("1h30m"), forward(5_400_000));
-        assert_eq!(parse("400ms"), forward(400));
-        assert_eq!(parse("120000ms"), forward(120_000));
-        assert_eq!(parse("9.99s"), forward(9_990));
-        assert_eq!(parse("15.0s"), forward(15_000));
-        assert_eq!(parse(".5s"), forward(500));
-        assert_eq!(parse("0"), forward(0));
-        assert_eq!(parse("-0s"), forward(0));
-        assert_eq!(parse("+2s"), forward(2_000));
+        assert_eq!(parse("10s"), millis(10_000));
+        assert_eq!(parse("1h30m"), millis(5_400_000));
+        assert_eq!(parse("400ms"), millis(400));
+        assert_eq!(parse("120000ms"), millis(120_000));
+        assert_eq!(parse("9.99s"), millis(9_990));
+        assert_eq!(parse("15.0s"), millis(15_000));
+        assert_eq!(parse(".5s"), millis(500));
+        assert_eq!(parse("0"), millis(0));
+        assert_eq!(parse("-0s"), millis(0));
+        assert_eq!(parse("+2s"), millis(2_000));
         assert_eq!(
             parse("-1s"),
             Ok(SignedDuration::Negative(Duration::from_secs(1)))
         );
-        assert_eq!(parse("999999h"), forward(999_999 * 3_600_000));
+        assert_eq!(parse("999999h"), millis(999_999 * 3_600_000));
     }
 
     #[test]

@@ -127,17 +127,17 @@ fn pair_problem(key: &str, value: &str, allowed: fn(char) -> bool) -> Option<&'s
 mod tests {
     use super::*;
 
-    fn one(key: &str, value: &str) -> Result<Meta, MetaError> {
+    fn validate_pair(key: &str, value: &str) -> Result<Meta, MetaError> {
         Meta::validated([(key.to_owned(), value.to_owned())])
     }
 
     #[test]
     fn limits_are_exact() {
-        assert!(one(&"k".repeat(128), &"v".repeat(512)).is_ok());
-        assert!(one(&"k".repeat(129), "").is_err());
-        assert!(one("k", &"v".repeat(513)).is_err());
-        assert!(one("a b", "x").is_err());
-        assert!(one("consul-x", "x").is_err());
+        assert!(validate_pair(&"k".repeat(128), &"v".repeat(512)).is_ok());
+        assert!(validate_pair(&"k".repeat(129), "").is_err());
+        assert!(validate_pair("k", &"v".repeat(513)).is_err());
+        assert!(validate_pair("a b", "x").is_err());
+        assert!(validate_pair("consul-x", "x").is_err());
         let pairs = |count: usize| (0..count).map(|n| (n.to_string(), String::new()));
         assert!(Meta::validated(pairs(64)).is_ok());
         assert_eq!(Meta::validated(pairs(65)), Err(MetaError::TooManyPairs));

@@ -24,11 +24,11 @@ impl PassthroughFields {
     }
 
     /// Makes `target` share the allocation of `other` if both are equal.
-    pub fn share(own: &mut Option<Self>, other: Option<&Self>) {
-        if let (Some(own), Some(other)) = (own, other)
-            && own == other
+    pub fn share(target: &mut Option<Self>, other: Option<&Self>) {
+        if let (Some(target), Some(other)) = (target, other)
+            && target == other
         {
-            *own = other.clone();
+            *target = other.clone();
         }
     }
 }

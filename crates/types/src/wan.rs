@@ -68,15 +68,19 @@ impl Node {
     /// Replaces the address with the WAN address, if there is one, so that DNS serves that.
     pub fn translate_to_wan(&mut self) {
         let tagged = &mut self.tagged_addresses;
-        let Some(wan) = find_wan_address(|tag| tagged.get(tag).filter(|it| !it.is_none()).cloned())
+        let Some(wan) =
+            find_wan_address(|tag| tagged.get(tag).filter(|entry| !entry.is_none()).cloned())
         else {
             return;
         };
         let v6 = tagged
             .remove("wan_ipv6")
-            .filter(|it| is_second_address(it, &wan, &self.address));
+            .filter(|entry| is_second_address(entry, &wan, &self.address));
         // Drop the remaining tags, or DNS would serve LAN addresses to a remote datacenter.
-        *tagged = v6.map(|it| ("lan_ipv6".into(), it)).into_iter().collect();
+        *tagged = v6
+            .map(|entry| ("lan_ipv6".into(), entry))
+            .into_iter()
+            .collect();
         self.address = wan;
     }
 }
@@ -100,10 +104,11 @@ impl Service {
         let v6 = tagged
             .and_then(|all| all.get("wan_ipv6"))
             .cloned()
-            .filter(|it| {
-                it.port == wan.port && is_second_address(&it.address, &wan.address, &self.address)
+            .filter(|entry| {
+                entry.port == wan.port
+                    && is_second_address(&entry.address, &wan.address, &self.address)
             });
-        self.tagged_addresses = v6.map(|it| Box::new([("lan_ipv6".into(), it)].into()));
+        self.tagged_addresses = v6.map(|entry| Box::new([("lan_ipv6".into(), entry)].into()));
         self.address = wan.address;
     }
 }
@@ -121,7 +126,7 @@ mod tests {
 
     #[test]
     fn failover_parses_a_bounded_datacenter_list() {
-        let read = |text: &str| text.parse::<Failover>().map(|it| it.to_string());
+        let read = |text: &str| text.parse::<Failover>().map(|entry| entry.to_string());
         assert_eq!(read(" DC2, dc3 ").unwrap(), "dc2,dc3");
         assert_eq!(read("").unwrap(), "");
         for (text, reason) in [
@@ -146,11 +151,15 @@ mod tests {
         });
         service.tagged_addresses = Some(Box::new(tagged.collect()));
         service.translate_to_wan();
-        let left = service.tagged_addresses.iter().flat_map(|all| all.iter());
-        let left = left
+        let remaining = service.tagged_addresses.iter().flat_map(|all| all.iter());
+        let remaining = remaining
             .filter(|(tag, _)| tag.starts_with("lan"))
-            .map(|(_, it)| it.address.to_string());
-        (service.address.to_string(), service.port, left.collect())
+            .map(|(_, entry)| entry.address.to_string());
+        (
+            service.address.to_string(),
+            service.port,
+            remaining.collect(),
+        )
     }
 
     #[test]

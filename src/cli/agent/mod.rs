@@ -124,11 +124,11 @@ const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
 fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for (key, variables) in INTERFACE_VARIABLES {
-        let given = variables.into_iter().find_map(|(name, flag)| {
+        let configured = variables.into_iter().find_map(|(name, flag)| {
             let interface = variable(name).filter(|interface| !interface.is_empty())?;
             Some((name, flag, interface))
         });
-        let Some((name, flag, interface)) = given else {
+        let Some((name, flag, interface)) = configured else {
             continue;
         };
         // The name is interpolated into a template, so restrict its characters.
@@ -164,7 +164,7 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     let stop_request = tokio::select! {
         // Dropping the future does not cancel the reload, which logs its own result.
         stop_request = signals.wait(leave, || drop(agent.reload())) => stop_request,
-        end = agent.wait_for_exit() => StopRequest::from_end(end),
+        reason = agent.wait_for_exit() => StopRequest::from_exit_reason(reason),
     };
     let caught_at = clock::now();
     let mut code = match stop_request {
@@ -214,7 +214,7 @@ enum StopRequest {
 
 impl StopRequest {
     /// Converts the reason why an agent ended on its own, without a signal.
-    fn from_end(end: ExitReason) -> Self {
+    fn from_exit_reason(end: ExitReason) -> Self {
         match end {
             ExitReason::Left => Self::Stop { code: 0 },
             ExitReason::Failed(reason) => {

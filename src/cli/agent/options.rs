@@ -257,7 +257,7 @@ pub(super) fn setting(flag: &'static str, key: &'static str, value: SettingValue
 mod tests {
     /// This test is here because `config` does not know the flags.
     #[test]
-    fn the_configuration_reference_is_current() {
+    fn configuration_reference_is_current() {
         let flags = super::FLAGS.iter().map(|flag| (flag.key, flag.name));
         crate::config::reference::assert_current(&flags.collect());
     }

@@ -62,7 +62,7 @@ impl AgentSelf {
     /// Returns the address of each server in the datacenter, with this agent's DNS port.
     pub(super) fn servers(&self, connection: &ConnectionFlags) -> Result<Vec<SocketAddr>> {
         // Other servers' DNS ports are unknown, so assume that they match this agent's.
-        let own = choose_listener(&self.listeners()?, Some(self.member.advertised))?;
+        let listener = choose_listener(&self.listeners()?, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
         ensure!(
@@ -70,14 +70,16 @@ impl AgentSelf {
             "The agent knows no servers: use -dns-addr"
         );
         // This agent is one of the primaries, but would not answer at the address that is printed.
-        if own.ip() != self.member.advertised
+        if listener.ip() != self.member.advertised
             && peers.iter().any(|it| it.ip() == self.member.advertised)
         {
             eprintln!(
-                "This server serves DNS on {own}, not on its advertised address: see addresses.dns."
+                "This server serves DNS on {listener}, not on its advertised address: see addresses.dns."
             );
         }
-        let servers = peers.iter().map(|it| SocketAddr::new(it.ip(), own.port()));
+        let servers = peers
+            .iter()
+            .map(|it| SocketAddr::new(it.ip(), listener.port()));
         Ok(servers.sorted().collect())
     }
 
@@ -105,7 +107,7 @@ impl AgentSelf {
 
 /// Validates a name reported by the agent, because it ends up in a configuration file.
 fn validate_name(name: &str) -> Result<String> {
-    parse_domain(name).map_err(|why| anyhow!("The agent's {why}"))
+    parse_domain(name).map_err(|reason| anyhow!("The agent's {reason}"))
 }
 
 /// Returns the address at which other machines reach the agent, or `None` if it was queried

@@ -136,7 +136,8 @@ impl Options {
                 let text = text.with_context(|| format!("Cannot read {}", path.display()))?;
                 let secret = text.trim().to_owned();
                 // Validate the secret now, rather than print settings that the name server rejects.
-                parse_tsig_secret(&secret).map_err(|why| anyhow!("{}: {why}", path.display()))?;
+                parse_tsig_secret(&secret)
+                    .map_err(|reason| anyhow!("{}: {reason}", path.display()))?;
                 Some(Key { name, secret })
             }
         };

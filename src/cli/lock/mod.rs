@@ -237,7 +237,7 @@ impl Job<'_> {
     /// is `None`.
     async fn stop(&self, mut program: ForegroundProcess, failure: Option<(&str, Error)>) -> bool {
         // Signal first: printing to a full pipe could block and keep the program alive.
-        let end = program.terminate().await;
+        let termination = program.terminate().await;
         if let Some((title, error)) = failure {
             report(title, Err(error));
             self.print_verbose(&format!("{title}, killing child"));
@@ -245,20 +245,20 @@ impl Job<'_> {
             self.print_verbose("Shutdown triggered, killing child");
         }
         self.print_verbose(&format!("Terminating child pid {}", program.id()));
-        if end.was_killed {
+        if termination.was_killed {
             self.print_verbose(&format!("Killing child pid {}", program.id()));
         } else {
             self.print_verbose("Child terminated");
         }
-        report_status(end.status)
+        report_status(termination.status)
     }
 
     fn session_name(&self) -> String {
         let program = self.program.join(" ");
         let [program, prefix] =
             [&program, self.prefix].map(|text| truncate_utf8(text, MAX_NAME_PART_BYTES));
-        let given = self.options.name.clone().filter(|name| !name.is_empty());
-        given.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
+        let explicit = self.options.name.clone().filter(|name| !name.is_empty());
+        explicit.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
     }
 
     /// Returns the session behaviour. A semaphore contender's key must be deleted with its session.

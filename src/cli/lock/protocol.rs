@@ -60,9 +60,9 @@ impl Lock {
     /// Waits until this session holds the lock. Returns `false` if `timeout` expires, after at
     /// least one attempt.
     pub(super) async fn acquire(&self, timeout: Option<Duration>) -> Result<bool> {
-        let (start, mut poll) = (clock::now(), None);
+        let (start, mut blocking) = (clock::now(), None);
         loop {
-            let read = self.read(poll).await.context("failed to read lock")?;
+            let read = self.read(blocking).await.context("failed to read lock")?;
             let state = self.parse_state(&read.content)?;
             let is_full = state.holders.len() >= self.limit;
             // Do not attempt a write while all slots are taken; just wait for a change.
@@ -81,7 +81,7 @@ impl Lock {
                 return Ok(false);
             }
             let (index, wait) = (read.index, wait.min(remaining));
-            poll = Some(BlockingQuery { index, wait });
+            blocking = Some(BlockingQuery { index, wait });
         }
     }
 
@@ -90,13 +90,13 @@ impl Lock {
     /// # Errors
     /// The lock is lost, or a read has failed more than `retries` times in a row.
     pub(super) async fn monitor(&self, retries: u64) -> Result<Infallible> {
-        let (mut poll, mut failures) = (None, 0);
+        let (mut blocking, mut failures) = (None, 0);
         loop {
-            match self.read(poll).await {
+            match self.read(blocking).await {
                 Ok(Indexed { index, content }) => {
                     let is_held = self.parse_state(&content)?.holders.contains(&self.session);
                     ensure!(is_held, "the session no longer holds the lock");
-                    (poll, failures) = (
+                    (blocking, failures) = (
                         Some(BlockingQuery {
                             index,
                             wait: BLOCKING_WAIT,
@@ -107,7 +107,7 @@ impl Lock {
                 Err(error) if failures >= retries => bail!(error),
                 Err(_) => {
                     // Make the next read non-blocking, so that recovery is noticed immediately.
-                    (poll, failures) = (None, failures + 1);
+                    (blocking, failures) = (None, failures + 1);
                     sleep(RETRY_DELAY).await;
                 }
             }
@@ -178,12 +178,15 @@ impl Lock {
         Ok(self.kv.put(&key, &value, SEMAPHORE_FLAGS, cas).await?)
     }
 
-    async fn read(&self, poll: Option<BlockingQuery>) -> Result<Indexed<Vec<Entry>>, RequestError> {
+    async fn read(
+        &self,
+        blocking: Option<BlockingQuery>,
+    ) -> Result<Indexed<Vec<Entry>>, RequestError> {
         // A semaphore also needs the contender keys, to tell which holders are alive.
         if self.limit > 1 {
-            return self.kv.list(&self.directory, poll).await;
+            return self.kv.list(&self.directory, blocking).await;
         }
-        let Indexed { index, content } = self.kv.get(&self.key(), poll).await?;
+        let Indexed { index, content } = self.kv.get(&self.key(), blocking).await?;
         let content = content.into_iter().collect();
         Ok(Indexed { index, content })
     }

@@ -108,8 +108,8 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
         return "leader";
     }
     // A renamed server appears as several members with the same ID.
-    let same = members.iter().filter(|it| it.tag("id") == server.id);
-    let statuses: Vec<_> = same.map(Member::status).collect();
+    let matching = members.iter().filter(|entry| entry.tag("id") == server.id);
+    let statuses: Vec<_> = matching.map(Member::status).collect();
     match statuses.first() {
         // Without gossip information, assume that a non-leader is a follower.
         _ if members.is_empty() || statuses.contains(&"alive") => "follower",
@@ -120,9 +120,16 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
 
 fn rows(configuration: Configuration, members: &[Member]) -> Vec<Vec<String>> {
     let head = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
-    let rows = configuration.servers.into_iter().map(|it| {
-        let (state, protocol) = (state(&it, members), &it.protocol_version);
-        row![it.node, it.id, it.address, state, it.voter, protocol]
+    let rows = configuration.servers.into_iter().map(|entry| {
+        let (state, protocol) = (state(&entry, members), &entry.protocol_version);
+        row![
+            entry.node,
+            entry.id,
+            entry.address,
+            state,
+            entry.voter,
+            protocol
+        ]
     });
     std::iter::once(head).chain(rows).collect()
 }

@@ -122,8 +122,8 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
             Err(error) if is_unknown_service(&error) => {
                 // The hint is optional, so a failure to list the services is not reported.
                 let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
-                let advice = suggest_id(&id, &registered);
-                eprintln!("This agent has no service with ID {id:?}{advice}");
+                let hint = suggest_id(&id, &registered);
+                eprintln!("This agent has no service with ID {id:?}{hint}");
                 // Continue with the other services, and fail at the end.
                 outcome = Err(Exit::Code(1));
             }
@@ -141,9 +141,9 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
 fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
     // A common error is to give the service name instead of an instance ID.
-    let named = registered.iter().find(|(_, it)| it["Service"] == unknown);
-    let named = named.map(|(id, _)| id.as_str());
-    match named.or_else(|| config::closest_match(unknown, &ids)) {
+    let by_name = registered.iter().find(|(_, it)| it["Service"] == unknown);
+    let by_name = by_name.map(|(id, _)| id.as_str());
+    match by_name.or_else(|| config::closest_match(unknown, &ids)) {
         Some(id) => format!(", did you mean {id:?}?"),
         None => {
             ". Only the agent that registered a service can remove it: see -http-addr.".to_owned()
@@ -321,8 +321,8 @@ fn weights_for_api(weights: Value) -> Value {
         ("passing".to_owned(), json!(1)),
         ("warning".to_owned(), json!(1)),
     ]);
-    let given = members.into_iter();
-    complete.extend(given.map(|(key, value)| (key.to_ascii_lowercase(), value)));
+    let explicit = members.into_iter();
+    complete.extend(explicit.map(|(key, value)| (key.to_ascii_lowercase(), value)));
     Value::Object(complete)
 }
 

@@ -147,10 +147,10 @@ impl Parser<'_> {
         let Value::Object(entries) = &mut node.value else {
             return Ok(());
         };
-        let given = entries
+        let existing = entries
             .iter()
             .find(|entry| entry.key.eq_ignore_ascii_case("name"));
-        match given.map(|entry| &entry.node) {
+        match existing.map(|entry| &entry.node) {
             None => {
                 let location = self.location(line);
                 let value = Value::Text(name.to_owned());
@@ -159,11 +159,11 @@ impl Parser<'_> {
                 Ok(())
             }
             Some(Node {
-                value: Value::Text(given),
+                value: Value::Text(existing),
                 ..
-            }) if given == name => Ok(()),
-            Some(given) => Err(Problem::at(
-                given.location.clone(),
+            }) if existing == name => Ok(()),
+            Some(existing) => Err(Problem::at(
+                existing.location.clone(),
                 format!("differs from the block's label {name:?}, specify only one of them"),
             )
             .with_parent("name")),

@@ -20,19 +20,19 @@ fn tutorial_service_file_is_accepted() {
                 "method": "GET", "interval": "10s", "timeout": "1s"}]
         }]}"#,
     );
-    let [placed] = &definitions.services[..] else {
+    let [entry] = &definitions.services[..] else {
         panic!("{definitions:?}");
     };
-    let service = &placed.definition.service;
+    let service = &entry.definition.service;
     assert_eq!(
         (service.id.as_str(), service.name.as_str()),
         ("hello1", "hello")
     );
     assert_eq!(service.port, 5050);
-    let [check] = &placed.definition.checks[..] else {
-        panic!("{placed:?}");
+    let [check] = &entry.definition.checks[..] else {
+        panic!("{entry:?}");
     };
-    let CheckKind::Http(schedule, http) = &check.mechanism else {
+    let CheckKind::Http(schedule, http) = &check.kind else {
         panic!("{check:?}");
     };
     assert_eq!(schedule.interval, Duration::from_secs(10));
@@ -56,13 +56,13 @@ fn every_check_field_is_accepted_with_and_without_underscores() {
         let definitions = load_definitions(&format!(
             r#"{{"service":{{"name":"web","check":{{{fields}}}}},"check":{{"id":"c",{fields}}}}}"#
         ));
-        let own = &definitions.services[0].definition.checks[0];
-        let CheckKind::Http(_, http) = &own.mechanism else {
-            panic!("{own:?}");
+        let embedded = &definitions.services[0].definition.checks[0];
+        let CheckKind::Http(_, http) = &embedded.kind else {
+            panic!("{embedded:?}");
         };
         assert!(http.disable_redirects && http.tls_skip_verify);
         assert_eq!((&*http.tls_server_name, &*http.method), ("x", "PUT"));
-        assert_eq!(definitions.checks[0].definition.mechanism, own.mechanism);
+        assert_eq!(definitions.checks[0].definition.kind, embedded.kind);
     }
 }
 
@@ -118,13 +118,13 @@ fn every_key_of_a_service_reaches_its_definition() {
     assert_eq!(service.tagged_addresses.as_ref().unwrap()["wan"].port, 8080);
     // `checks` is numbered before `check`, as over HTTP.
     let checks = &definitions.services[0].definition.checks;
-    assert!(matches!(checks[0].mechanism, CheckKind::Tcp { .. }));
-    assert!(matches!(checks[1].mechanism, CheckKind::Ttl(_)));
+    assert!(matches!(checks[0].kind, CheckKind::Tcp { .. }));
+    assert!(matches!(checks[1].kind, CheckKind::Ttl(_)));
 }
 
 #[test]
 fn missing_weight_defaults_to_1() {
-    for (weights, wanted) in [
+    for (weights, expected) in [
         (r#"{"passing": 5}"#, (5, 1)),
         (r#"{"warning": 5}"#, (1, 5)),
         ("{}", (1, 1)),
@@ -135,7 +135,7 @@ fn missing_weight_defaults_to_1() {
             .definition
             .service
             .weights;
-        assert_eq!((weights.passing, weights.warning), wanted, "{text}");
+        assert_eq!((weights.passing, weights.warning), expected, "{text}");
     }
 }
 
@@ -179,7 +179,7 @@ fn every_key_of_a_check_reaches_its_definition() {
         check.deregister_critical_service_after,
         Some(Duration::from_secs(600))
     );
-    let CheckKind::Http(_, http) = &check.mechanism else {
+    let CheckKind::Http(_, http) = &check.kind else {
         panic!("{check:?}");
     };
     assert!(http.tls_skip_verify && http.disable_redirects);
@@ -190,14 +190,14 @@ fn every_key_of_a_check_reaches_its_definition() {
     let types: Vec<_> = definitions
         .checks
         .iter()
-        .map(|placed| placed.definition.mechanism.check_type().as_str())
+        .map(|entry| entry.definition.kind.check_type().as_str())
         .collect();
     let all = "udp grpc h2ping h2ping os_service docker alias script http";
     assert_eq!(types.join(" "), all);
     let pings: Vec<_> = definitions
         .checks
         .iter()
-        .filter_map(|placed| match placed.definition.mechanism {
+        .filter_map(|entry| match entry.definition.kind {
             CheckKind::H2Ping { tls, .. } => Some(tls),
             _ => None,
         })
@@ -234,9 +234,9 @@ fn services_accumulate_across_files() {
     let shown: Vec<String> = definitions
         .services
         .iter()
-        .map(|placed| {
-            let (_, file) = placed.location.rsplit_once('/').unwrap();
-            format!("{} {file}", placed.definition.service.name)
+        .map(|entry| {
+            let (_, file) = entry.location.rsplit_once('/').unwrap();
+            format!("{} {file}", entry.definition.service.name)
         })
         .collect();
     assert_eq!(
@@ -249,7 +249,7 @@ fn services_accumulate_across_files() {
         ]
     );
     let checks = definitions.checks.iter();
-    let checks: Vec<_> = checks.map(|placed| &*placed.definition.name).collect();
+    let checks: Vec<_> = checks.map(|entry| &*entry.definition.name).collect();
     assert_eq!(checks, ["c", "d"]);
 }
 
@@ -353,12 +353,12 @@ fn at_most_100_errors_are_reported() {
 
 #[test]
 fn all_errors_are_reported_together() {
-    let complaints = load_error(
+    let errors = load_error(
         "{\"primary_gateways\": [\"192.0.2.1\"],\n\"serevr\": true,\n\"ui\": 1,\n\"services\": [\n\
          {\"name\": 1, \"port\": 1},\n{\"name\": \"b\", \"prt\": 2, \"tags\": \"x\"}]}",
     );
     assert_eq!(
-        complaints.lines().collect::<Vec<_>>(),
+        errors.lines().collect::<Vec<_>>(),
         [
             "c.json:1: primary_gateways: is not supported yet",
             "c.json:2: invalid config key serevr, did you mean server?",
@@ -372,9 +372,9 @@ fn all_errors_are_reported_together() {
 
 #[test]
 fn only_non_reloadable_changes_need_restart() {
-    let written = |text: &str| read(text).unwrap().restart_keys;
-    let before = written(r#"{"datacenter": "one", "ports": {"dns": 1}, "log_level": "info"}"#);
-    let after = written(
+    let restart_keys = |text: &str| read(text).unwrap().restart_keys;
+    let before = restart_keys(r#"{"datacenter": "one", "ports": {"dns": 1}, "log_level": "info"}"#);
+    let after = restart_keys(
         r#"{"Datacenter": "two", "ports": {"http": 2, "dns": 1}, "log_level": "warn",
             "dns_config": {"node_ttl": "1s", "workers": 1}, "service": {"name": "web"},
             "node_meta": {"a": "1"}, "limits": {"http_max_conns_per_client": 1}}"#,

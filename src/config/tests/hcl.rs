@@ -12,9 +12,9 @@ fn read_hcl(text: &str) -> Result<serde_json::Value, String> {
         .map_err(|problem| problem.to_string())
 }
 
-/// Asserts that `text` is rejected with the error `expected`.
-fn assert_rejected(text: &str, expected: &str) {
-    assert_eq!(read_hcl(text).unwrap_err(), expected, "{text}");
+/// Asserts that `text` is rejected with the error `error`.
+fn assert_rejected(text: &str, error: &str) {
+    assert_eq!(read_hcl(text).unwrap_err(), error, "{text}");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn input_starting_with_brace_is_json() {
 
 #[test]
 fn syntax_errors_have_line_numbers() {
-    for (text, expected) in [
+    for (text, error) in [
         (
             "a = 1\nb",
             "c.hcl:2: expected = or { after \"b\", found end of input",
@@ -252,7 +252,7 @@ fn syntax_errors_have_line_numbers() {
         ("\n/*/", "c.hcl:2: unterminated /* comment"),
         ("a = ~", "c.hcl:1: a: unexpected '~'"),
     ] {
-        assert_rejected(text, expected);
+        assert_rejected(text, error);
     }
 }
 
@@ -264,10 +264,10 @@ fn nesting_depth_is_limited() {
         format!("a = {}", "[".repeat(100_000)),
         labels,
     ] {
-        let expected = read_hcl(&text).unwrap_err();
+        let error = read_hcl(&text).unwrap_err();
         assert!(
-            expected.ends_with("nested deeper than 32 levels"),
-            "{expected:.200}"
+            error.ends_with("nested deeper than 32 levels"),
+            "{error:.200}"
         );
     }
 }
@@ -288,14 +288,14 @@ fn hcl_and_json_files_are_merged() {
     assert_eq!(config.identity.datacenter.as_str(), "b");
     let names = config.definitions.services.iter();
     let names: Vec<_> = names
-        .map(|placed| placed.definition.service.name.as_str())
+        .map(|entry| entry.definition.service.name.as_str())
         .collect();
     assert_eq!(names, ["one", "two"]);
     let bad = directory.write("d.hcl", "service {\n name = \"two\"\n prot = 1\n}");
-    let expected = load(&[&bad], Vec::new()).unwrap_err().to_string();
+    let error = load(&[&bad], Vec::new()).unwrap_err().to_string();
     assert!(
-        expected.ends_with("d.hcl:3: invalid config key service.prot, did you mean port?"),
-        "{expected}"
+        error.ends_with("d.hcl:3: invalid config key service.prot, did you mean port?"),
+        "{error}"
     );
 }
 
@@ -352,16 +352,16 @@ mod arbitrary {
     use super::*;
 
     /// Writes JSON as HCL.
-    fn write_hcl(value: &serde_json::Value, text: &mut String, tight: bool) {
-        let separator = if tight { ", " } else { "\n" };
+    fn write_hcl(value: &serde_json::Value, text: &mut String, compact: bool) {
+        let separator = if compact { ", " } else { "\n" };
         match value {
             serde_json::Value::Object(members) => {
                 text.push('{');
-                text.push_str(if tight { " " } else { "\n" });
+                text.push_str(if compact { " " } else { "\n" });
                 for (key, value) in members {
                     text.push_str(&json!(key).to_string());
                     text.push_str(" = ");
-                    write_hcl(value, text, tight);
+                    write_hcl(value, text, compact);
                     text.push_str(separator);
                 }
                 text.push('}');
@@ -369,7 +369,7 @@ mod arbitrary {
             serde_json::Value::Array(items) => {
                 text.push('[');
                 for item in items {
-                    write_hcl(item, text, tight);
+                    write_hcl(item, text, compact);
                     text.push(',');
                 }
                 text.push(']');
@@ -442,9 +442,9 @@ mod arbitrary {
         }
 
         #[test]
-        fn written_hcl_round_trips(value in value(), tight in any::<bool>()) {
+        fn written_hcl_round_trips(value in value(), compact in any::<bool>()) {
             let mut text = "top = ".to_owned();
-            write_hcl(&value, &mut text, tight);
+            write_hcl(&value, &mut text, compact);
             prop_assert_eq!(read_hcl(&text), Ok(json!({"top": unwrapped(value)})), "{}", text);
         }
     }

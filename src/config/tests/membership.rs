@@ -198,9 +198,9 @@ fn out_of_range_gossip_settings_are_rejected_with_location() {
         ),
         (r#""segment": "a""#, "segment: is not supported yet"),
     ]);
-    let nowhere = load_error(r#"{"advertise_addr_wan": "::"}"#);
+    let error = load_error(r#"{"advertise_addr_wan": "::"}"#);
     assert_eq!(
-        nowhere,
+        error,
         "advertise_addr_wan :: is a wildcard address: specify a single address"
     );
 }
@@ -231,16 +231,16 @@ fn node_id_is_loaded_from_data_dir() {
     let id = |text: &str| read(text).map(|config| config.identity.node_id.to_string());
     // Nothing is written before an agent starts.
     assert_ne!(id(&text), id(&text));
-    let kept = "11111111-2222-3333-4444-555555555555";
-    let file = directory.write("node-id", &format!("{kept}\n"));
-    assert_eq!(id(&text), Ok(kept.to_owned()));
-    let given = "99999999-2222-3333-4444-555555555555";
-    let both = text.replace('{', &format!("{{\"node_id\": \"{given}\", "));
-    assert_eq!(id(&both), Ok(given.to_owned()));
+    let saved = "11111111-2222-3333-4444-555555555555";
+    let file = directory.write("node-id", &format!("{saved}\n"));
+    assert_eq!(id(&text), Ok(saved.to_owned()));
+    let explicit = "99999999-2222-3333-4444-555555555555";
+    let both = text.replace('{', &format!("{{\"node_id\": \"{explicit}\", "));
+    assert_eq!(id(&both), Ok(explicit.to_owned()));
     directory.write("node-id", "x");
-    let complaint = id(&text).unwrap_err();
+    let error = id(&text).unwrap_err();
     let start = format!("{}: node id \"x\" is not a UUID", file.display());
-    assert!(complaint.starts_with(&start), "{complaint}");
+    assert!(error.starts_with(&start), "{error}");
 }
 
 #[test]

@@ -170,7 +170,7 @@ fn every_setting_reaches_its_component() {
 
 #[test]
 fn dns_config_reaches_dns_options() {
-    let answers = read(
+    let options = read(
         r#"{"domain": "Example.", "alt_domain": "alt", "dns_config": {
             "a_record_limit": 9, "allow_stale": false, "disable_compression": true,
             "enable_additional_node_meta_txt": false, "enable_truncate": true, "max_stale": "5s",
@@ -183,21 +183,21 @@ fn dns_config_reaches_dns_options() {
     .unwrap()
     .dns_options;
     assert_eq!(
-        (answers.domain.as_str(), answers.alt_domain.as_deref()),
+        (options.domain.as_str(), options.alt_domain.as_deref()),
         ("example", Some("alt"))
     );
-    assert_eq!((answers.a_record_limit, answers.udp_answer_limit), (9, 5));
-    assert!(!answers.allow_stale && answers.disable_compression && answers.enable_truncate);
-    assert!(!answers.enable_additional_node_meta_txt && answers.only_passing);
-    assert_eq!(answers.max_stale, Duration::from_secs(5));
-    assert_eq!(answers.node_ttl, Duration::from_secs(11));
-    assert_eq!(answers.reverse_zones, ["10.in-addr.arpa"]);
-    assert_eq!(answers.service_ttl["Web*"], Duration::from_secs(23));
-    assert_eq!(answers.soa.expire, Some(Duration::from_secs(4)));
-    assert_eq!(answers.soa.min_ttl, Duration::from_secs(3));
-    assert_eq!(answers.soa.refresh, Some(Duration::from_secs(2)));
-    assert_eq!(answers.soa.retry, Some(Duration::from_secs(1)));
-    assert_eq!(answers.max_udp_size, Some(4096));
+    assert_eq!((options.a_record_limit, options.udp_answer_limit), (9, 5));
+    assert!(!options.allow_stale && options.disable_compression && options.enable_truncate);
+    assert!(!options.enable_additional_node_meta_txt && options.only_passing);
+    assert_eq!(options.max_stale, Duration::from_secs(5));
+    assert_eq!(options.node_ttl, Duration::from_secs(11));
+    assert_eq!(options.reverse_zones, ["10.in-addr.arpa"]);
+    assert_eq!(options.service_ttl["Web*"], Duration::from_secs(23));
+    assert_eq!(options.soa.expire, Some(Duration::from_secs(4)));
+    assert_eq!(options.soa.min_ttl, Duration::from_secs(3));
+    assert_eq!(options.soa.refresh, Some(Duration::from_secs(2)));
+    assert_eq!(options.soa.retry, Some(Duration::from_secs(1)));
+    assert_eq!(options.max_udp_size, Some(4096));
 }
 
 #[test]
@@ -357,9 +357,9 @@ fn range_error_names_the_limit() {
             ["node_meta", "consul-x", "reserved"],
         ),
     ] {
-        let complaint = load_error(text);
-        let all = parts.iter().all(|part| complaint.contains(part));
-        assert!(all && complaint.starts_with("c.json:1: "), "{complaint}");
+        let error = load_error(text);
+        let all = parts.iter().all(|part| error.contains(part));
+        assert!(all && error.starts_with("c.json:1: "), "{error}");
     }
 }
 
@@ -479,7 +479,7 @@ fn disabled_features_and_no_op_settings_are_accepted() {
         r#""ui_config": {"enabled": true, "content_path": "/ui/"}"#,
     ] {
         let config = read(&format!("{{{text}}}"));
-        let config = config.unwrap_or_else(|complaint| panic!("{text}: {complaint}"));
+        let config = config.unwrap_or_else(|error| panic!("{text}: {error}"));
         assert_eq!(config.warnings, [""; 0], "{text}");
     }
     read(r#"{"primary_datacenter": "dc2"}"#).unwrap();
@@ -492,7 +492,7 @@ fn disabled_features_and_no_op_settings_are_accepted() {
 #[test]
 fn last_file_wins_across_ui_aliases() {
     let directory = TempDirectory::new();
-    for (first, second, wanted) in [
+    for (first, second, expected) in [
         (
             r#"{"ui": false}"#,
             r#"{"ui_config": {"enabled": true}}"#,
@@ -512,7 +512,7 @@ fn last_file_wins_across_ui_aliases() {
         directory.write("a.json", first);
         directory.write("b.json", second);
         let config = load(&[&directory.0], Vec::new()).unwrap();
-        assert_eq!(config.http.ui, wanted, "{first} {second}");
+        assert_eq!(config.http.ui, expected, "{first} {second}");
     }
 }
 
@@ -527,8 +527,8 @@ fn invalid_console_path_or_link_is_rejected() {
             "must begin with http",
         ),
     ] {
-        let complaint = load_error(&format!(r#"{{"ui_config": {{{keys}}}}}"#));
-        assert!(complaint.contains(reason), "{complaint}");
+        let error = load_error(&format!(r#"{{"ui_config": {{{keys}}}}}"#));
+        assert!(error.contains(reason), "{error}");
     }
 }
 
@@ -650,7 +650,7 @@ fn telemetry_settings_control_metric_names_and_filters() {
 
 #[test]
 fn invalid_telemetry_settings_are_rejected() {
-    let complaint = |keys: &str| load_error(&format!("{{\"telemetry\": {keys}}}"));
+    let error = |keys: &str| load_error(&format!("{{\"telemetry\": {keys}}}"));
     for (keys, expected) in [
         (
             r#"{"prefix_filter": ["+a", "herald"]}"#,
@@ -675,7 +675,7 @@ fn invalid_telemetry_settings_are_rejected() {
             "c.json:1: telemetry.disable_hostname: is not supported yet",
         ),
     ] {
-        assert_eq!(complaint(keys), expected);
+        assert_eq!(error(keys), expected);
     }
 }
 
@@ -699,8 +699,8 @@ fn every_consul_setting_is_recognized() {
         verify_incoming verify_outgoing watches"
         .split_whitespace()
     {
-        if let Err(complaint) = read(&format!("{{\"{key}\": [[1]]}}")) {
-            assert!(!complaint.contains("invalid config key"), "{complaint}");
+        if let Err(error) = read(&format!("{{\"{key}\": [[1]]}}")) {
+            assert!(!error.contains("invalid config key"), "{error}");
         }
     }
 }
@@ -910,8 +910,8 @@ fn recursors_must_not_be_this_agent() {
             "from 1ms to 1m0s",
         ),
     ] {
-        let complaint = load_error(content);
-        assert!(complaint.contains(expected), "{complaint}");
+        let error = load_error(content);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -942,10 +942,10 @@ fn transfer_key_is_validated_and_secret_is_hidden() {
         (r#""notify": ["ns.example"]"#, "needs an IP address"),
         (r#""max_records_per_type": 0"#, "from 1 to 1000"),
     ] {
-        let complaint = load_error(&transfer(keys));
+        let error = load_error(&transfer(keys));
         assert!(
-            complaint.contains(expected) && !complaint.contains("hidden"),
-            "{complaint}"
+            error.contains(expected) && !error.contains("hidden"),
+            "{error}"
         );
     }
 }

@@ -25,8 +25,8 @@ fn server(text: &str) -> Result<Config, String> {
         ..Flags::default()
     });
     loaded.map_err(|error| {
-        let place = format!("{}/", directory.0.display());
-        error.to_string().replace(&place, "")
+        let prefix = format!("{}/", directory.0.display());
+        error.to_string().replace(&prefix, "")
     })
 }
 
@@ -94,10 +94,10 @@ fn autopilot_defaults_to_consul_values() {
         let text = format!(r#"{{"server": true, "autopilot": {{{keys}}}}}"#);
         server(&text).map(|config| config.autopilot)
     };
-    let standard = Autopilot::default();
-    assert_eq!(standard.stabilization_time, Duration::from_secs(10));
-    assert_eq!(rules(""), Ok(standard));
-    assert_eq!(rules(r#""min_quorum": 0"#), Ok(standard));
+    let defaults = Autopilot::default();
+    assert_eq!(defaults.stabilization_time, Duration::from_secs(10));
+    assert_eq!(rules(""), Ok(defaults));
+    assert_eq!(rules(r#""min_quorum": 0"#), Ok(defaults));
     let configured = r#""cleanup_dead_servers": false, "min_quorum": 5,
         "server_stabilization_time": "1m""#;
     let expected = Autopilot {
@@ -119,8 +119,8 @@ fn autopilot_defaults_to_consul_values() {
 #[test]
 fn compaction_settings_are_applied() {
     let compaction = |text: &str| server(text).unwrap().raft.compaction;
-    let standard = CompactionConfig::default();
-    assert_eq!(compaction(r#"{"server": true}"#), standard);
+    let defaults = CompactionConfig::default();
+    assert_eq!(compaction(r#"{"server": true}"#), defaults);
     let configured =
         r#"{"server": true, "raft_snapshot_threshold": 500, "raft_trailing_logs": 100}"#;
     let (snapshot_threshold, trailing_logs) = (500, 100);
@@ -132,17 +132,14 @@ fn compaction_settings_are_applied() {
         }
     );
     let zero = r#"{"server": true, "raft_snapshot_threshold": 0, "raft_trailing_logs": 0}"#;
-    assert_eq!(compaction(zero), standard);
+    assert_eq!(compaction(zero), defaults);
     for (key, value) in [
         ("raft_snapshot_threshold", 16_777_217),
         ("raft_trailing_logs", -1),
     ] {
-        let complaint = load_error(&format!(r#"{{"{key}": {value}}}"#));
+        let error = load_error(&format!(r#"{{"{key}": {value}}}"#));
         let named = [key, &value.to_string(), "from 0 to 16777216"];
-        assert!(
-            named.iter().all(|text| complaint.contains(text)),
-            "{complaint}"
-        );
+        assert!(named.iter().all(|text| error.contains(text)), "{error}");
     }
 }
 

@@ -42,11 +42,11 @@ fn only_servers_have_rpc_config() {
 #[test]
 fn rpc_limits_are_applied() {
     let rpc = |limits: &str| read(limits).unwrap().rpc.unwrap();
-    let given = rpc(r#"{"ports": {"server": 0},
+    let configured = rpc(r#"{"ports": {"server": 0},
             "limits": {"rpc_max_conns_per_client": 7, "rpc_handshake_timeout": "250ms"}}"#);
-    assert_eq!(given.bind.port(), 0);
-    assert_eq!(given.max_conns_per_client, 7);
-    assert_eq!(given.handshake_timeout, Duration::from_millis(250));
+    assert_eq!(configured.bind.port(), 0);
+    assert_eq!(configured.max_conns_per_client, 7);
+    assert_eq!(configured.handshake_timeout, Duration::from_millis(250));
     let unbounded = rpc(r#"{"limits": {"rpc_max_conns_per_client": 0}}"#);
     assert_eq!(unbounded.max_conns_per_client, unbounded.max_connections);
 }

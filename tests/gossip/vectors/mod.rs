@@ -80,21 +80,21 @@ impl Vector {
     /// Decodes a packet, and returns the outcome, each message as a tree, and each message
     /// re-encoded.
     fn open(&self, bytes: &[u8]) -> (Result<(), DropReason>, Vec<Value>, Vec<Vec<u8>>) {
-        let (mut trees, mut written) = (Vec::new(), Vec::new());
+        let (mut trees, mut encoded) = (Vec::new(), Vec::new());
         let outcome = self.codec().open(bytes, &mut |message: Message<'_>| {
             trees.push(tree::message(&message));
             let mut out = Vec::new();
             message.encode(&mut out);
-            written.push(out);
+            encoded.push(out);
         });
-        (outcome, trees, written)
+        (outcome, trees, encoded)
     }
 
-    /// Feeds a stream to the assembler in chunks of `piece` bytes, and returns its plaintext.
-    fn assemble(&self, bytes: &[u8], piece: usize) -> Result<Vec<u8>, DropReason> {
+    /// Feeds a stream to the assembler in chunks of `chunk` bytes, and returns its plaintext.
+    fn assemble(&self, bytes: &[u8], chunk: usize) -> Result<Vec<u8>, DropReason> {
         let mut assembler = self.assembler();
-        for piece in bytes.chunks(piece) {
-            if let Some(plain) = assembler.push(piece)? {
+        for chunk in bytes.chunks(chunk) {
+            if let Some(plain) = assembler.push(chunk)? {
                 return Ok(plain.to_vec());
             }
         }
@@ -204,9 +204,9 @@ fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
     let mut count = 0;
     for vector in accepted(true) {
         let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
-        for piece in [1, 7, 1_000] {
-            let pieced = vector.assemble(&vector.bytes, piece);
-            assert_eq!(pieced.as_ref(), Ok(&plain), "{} {piece}", vector.id);
+        for chunk in [1, 7, 1_000] {
+            let chunked = vector.assemble(&vector.bytes, chunk);
+            assert_eq!(chunked.as_ref(), Ok(&plain), "{} {chunk}", vector.id);
         }
         let message = StreamMessage::decode(&plain).unwrap();
         let mut expected = vector.decoded.clone();
@@ -248,12 +248,12 @@ fn packets_with_sorted_keys_reencode_identically() {
         if skip || WITHOUT_EFFECT.contains(&vector.id.as_str()) {
             continue;
         }
-        let (_, _, written) = vector.open(&vector.bytes);
+        let (_, _, encoded) = vector.open(&vector.bytes);
         let mut payload = Vec::new();
         if contains_message(message, "compound") {
-            append_compound(written.iter().map(Vec::as_slice), &mut payload);
+            append_compound(encoded.iter().map(Vec::as_slice), &mut payload);
         } else {
-            payload.clone_from(&written[0]);
+            payload.clone_from(&encoded[0]);
         }
         // Compare the plaintext, since encryption uses a random nonce.
         let settings = vector.settings();
@@ -272,7 +272,7 @@ fn packets_with_sorted_keys_reencode_identically() {
         vector.codec().seal(&payload, true, &mut sealed);
         assert_eq!(
             vector.open(&sealed),
-            (Ok(()), flatten(message), written),
+            (Ok(()), flatten(message), encoded),
             "{}",
             vector.id
         );
@@ -286,10 +286,10 @@ fn captured_streams_reencode_identically() {
     let mut count = 0;
     for vector in accepted(true) {
         let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
-        let mut written = Vec::new();
-        StreamMessage::decode(&plain).unwrap().encode(&mut written);
+        let mut encoded = Vec::new();
+        StreamMessage::decode(&plain).unwrap().encode(&mut encoded);
         if !vector.id.starts_with("constructed/") && !vector.id.starts_with("hostile/") {
-            assert_eq!(written, plain, "{}", vector.id);
+            assert_eq!(encoded, plain, "{}", vector.id);
             count += 1;
         }
         // The stream round-trips with and without compression.
@@ -298,10 +298,10 @@ fn captured_streams_reencode_identically() {
                 compress,
                 ..vector.settings()
             };
-            let sealed = seal_stream(&written, &settings, vector.keyring.as_ref());
+            let sealed = seal_stream(&encoded, &settings, vector.keyring.as_ref());
             assert_eq!(
                 vector.assemble(&sealed, 1_000).as_ref(),
-                Ok(&written),
+                Ok(&encoded),
                 "{}",
                 vector.id
             );
@@ -319,8 +319,8 @@ fn invalid_vectors_are_rejected_without_effect() {
         }
         count += 1;
         if vector.is_stream {
-            for piece in [1, 1_000, usize::MAX] {
-                let plain = vector.assemble(&vector.bytes, piece);
+            for chunk in [1, 1_000, usize::MAX] {
+                let plain = vector.assemble(&vector.bytes, chunk);
                 let decoded = plain.as_ref().map(|plain| StreamMessage::decode(plain));
                 assert!(!matches!(decoded, Ok(Ok(_))), "{}", vector.id);
             }
@@ -335,8 +335,8 @@ fn invalid_vectors_are_rejected_without_effect() {
 /// Feeds bytes to every decoder. The only check is that none of them panics.
 fn decode_every_way(vector: &Vector, bytes: &[u8]) {
     let _ = vector.codec().open(bytes, &mut |_| {});
-    for piece in [97, usize::MAX] {
-        if let Ok(plain) = vector.assemble(bytes, piece) {
+    for chunk in [97, usize::MAX] {
+        if let Ok(plain) = vector.assemble(bytes, chunk) {
             let _ = StreamMessage::decode(&plain);
         }
     }
@@ -357,17 +357,17 @@ proptest! {
 
     #[test]
     fn mutated_vectors_never_panic(
-        which in any::<prop::sample::Index>(),
+        vector_index in any::<prop::sample::Index>(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         cut in any::<prop::sample::Index>(),
     ) {
         // Long vectors are excluded to keep each case fast.
         let vectors: Vec<_> = SHORT.with(Clone::clone);
-        let (vector, plain) = which.get(&vectors);
+        let (vector, plain) = vector_index.get(&vectors);
         let mut bytes = plain.clone();
-        for (place, byte) in changes {
-            let place = place.index(bytes.len());
-            bytes[place] = byte;
+        for (position, byte) in changes {
+            let position = position.index(bytes.len());
+            bytes[position] = byte;
         }
         decode_every_way(vector, &bytes);
         bytes.truncate(cut.index(bytes.len()));

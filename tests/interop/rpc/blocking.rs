@@ -35,16 +35,16 @@ async fn blocking_query_wakes_only_for_its_own_service() {
     let path = "/v1/health/service/web";
     let index = index_of(&pair, path, 1).await;
     // A change to another service does not wake the query.
-    let waiting = format!("{path}?index={index}&wait=2s");
+    let blocking = format!("{path}?index={index}&wait=2s");
     let started = monotonic();
-    let (reply, ()) = tokio::join!(pair.agent.get(&waiting), register(&pair, "db", "db-1"));
+    let (reply, ()) = tokio::join!(pair.agent.get(&blocking), register(&pair, "db", "db-1"));
     assert_eq!(reply.index(), index);
     assert!(started.elapsed() >= Duration::from_secs(2));
     assert!(started.elapsed() < Duration::from_secs(10));
     // A change to its own service does.
-    let waiting = format!("{path}?index={index}&wait=15s");
+    let blocking = format!("{path}?index={index}&wait=15s");
     let started = monotonic();
-    let (reply, ()) = tokio::join!(pair.agent.get(&waiting), register(&pair, "web", "web-2"));
+    let (reply, ()) = tokio::join!(pair.agent.get(&blocking), register(&pair, "web", "web-2"));
     assert!(started.elapsed() < Duration::from_secs(10));
     assert!(reply.index() > index);
     assert_eq!(reply.json().as_array().unwrap().len(), 2);
@@ -60,8 +60,8 @@ async fn blocking_query_on_a_missing_service_wakes_on_registration() {
     for path in ["/v1/health/service/new", "/v1/catalog/service/new"] {
         let index = index_of(&pair, path, 0).await;
         assert!(index > 0, "{path}");
-        let waiting = format!("{path}?index={index}&wait=15s&stale");
-        let (reply, ()) = tokio::join!(pair.agent.get(&waiting), register(&pair, "new", "new-1"));
+        let blocking = format!("{path}?index={index}&wait=15s&stale");
+        let (reply, ()) = tokio::join!(pair.agent.get(&blocking), register(&pair, "new", "new-1"));
         assert_eq!(reply.json().as_array().unwrap().len(), 1, "{path}");
         assert!(reply.index() > index, "{path}");
         pair.put_ok("/v1/agent/service/deregister/new-1").await;
@@ -87,10 +87,10 @@ async fn list_endpoints_support_blocking_queries() {
         let before = pair.agent.get(path).await;
         let index = before.index();
         let id = format!("s-{number}");
-        let waiting = format!("{path}?index={index}&wait=15s");
+        let blocking = format!("{path}?index={index}&wait=15s");
         let change = pair.register(json!({"Name": id, "Port": 80, "Check": {"TTL": "1h"}}));
         let started = monotonic();
-        let (reply, ()) = tokio::join!(pair.agent.get(&waiting), change);
+        let (reply, ()) = tokio::join!(pair.agent.get(&blocking), change);
         assert!(started.elapsed() < Duration::from_secs(10), "{path}");
         assert!(reply.index() > index, "{path}");
         assert!(reply.text().contains(&id), "{path}: {}", reply.text());
@@ -98,10 +98,10 @@ async fn list_endpoints_support_blocking_queries() {
     // Nodes change when one is registered.
     let path = "/v1/catalog/nodes";
     let index = pair.agent.get(path).await.index();
-    let waiting = format!("{path}?index={index}&wait=15s");
+    let blocking = format!("{path}?index={index}&wait=15s");
     let body = json!({"Node": "ext", "Address": "10.2.0.1"});
     let (reply, _) = tokio::join!(
-        pair.agent.get(&waiting),
+        pair.agent.get(&blocking),
         pair.server.put("/v1/catalog/register", &body)
     );
     assert!(reply.text().contains("ext"), "{}", reply.text());
@@ -135,11 +135,11 @@ async fn many_blocking_queries_do_not_stall_other_calls() {
     let path = "/v1/health/service/web";
     register(&pair, "web", "web-1").await;
     let index = index_of(&pair, path, 1).await;
-    let mut waiting = tokio::task::JoinSet::new();
+    let mut blocking = tokio::task::JoinSet::new();
     let address = pair.agent.http();
     for _ in 0..150 {
         let path = format!("{path}?index={index}&wait=20s");
-        waiting.spawn(async move { http::get(address, &path).await });
+        blocking.spawn(async move { http::get(address, &path).await });
     }
     // The agent's other calls still go through.
     for number in 0..5 {
@@ -148,7 +148,7 @@ async fn many_blocking_queries_do_not_stall_other_calls() {
     pair.wait_for_count("other", "", 5).await;
     assert_eq!(pair.agent.get("/v1/catalog/nodes").await.status, 200);
     register(&pair, "web", "web-2").await;
-    while let Some(reply) = waiting.join_next().await {
+    while let Some(reply) = blocking.join_next().await {
         let reply = reply.unwrap();
         assert_eq!(reply.status, 200, "{}", reply.text());
         assert_eq!(reply.json().as_array().unwrap().len(), 2);

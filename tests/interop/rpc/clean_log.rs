@@ -52,8 +52,8 @@ async fn agent_logs_no_warnings_during_a_normal_run() {
         assert_eq!(pair.agent.get(path).await.status, 200, "{path}");
     }
     let index = pair.agent.get("/v1/health/service/web").await.index();
-    let waiting = format!("/v1/health/service/web?index={index}&wait=1s");
-    assert_eq!(pair.agent.get(&waiting).await.index(), index);
+    let blocking_path = format!("/v1/health/service/web?index={index}&wait=1s");
+    assert_eq!(pair.agent.get(&blocking_path).await.index(), index);
     for question in ["web.service.consul SRV", "c.node.consul A", "consul NS"] {
         pair.agent.query(question).await;
     }

@@ -28,15 +28,20 @@ async fn unsupported_methods_fail_immediately() {
     let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
-    let none = Value::Null;
+    let no_body = Value::Null;
     for (method, path, body, text) in [
-        ("GET", "config/service-defaults", &none, "ConfigEntry.List"),
-        ("GET", "connect/intentions", &none, "Intention.List"),
-        ("GET", "discovery-chain/web", &none, "DiscoveryChain.Get"),
+        (
+            "GET",
+            "config/service-defaults",
+            &no_body,
+            "ConfigEntry.List",
+        ),
+        ("GET", "connect/intentions", &no_body, "Intention.List"),
+        ("GET", "discovery-chain/web", &no_body, "DiscoveryChain.Get"),
         (
             "GET",
             "operator/autopilot/configuration",
-            &none,
+            &no_body,
             "Operator.",
         ),
     ] {
@@ -53,7 +58,7 @@ async fn unsupported_methods_fail_immediately() {
         ("/v1/connect/ca/roots", 500),
         ("/v1/query/none/execute", 404),
     ] {
-        let reply = request_with_deadline(&pair, "GET", path, &none).await;
+        let reply = request_with_deadline(&pair, "GET", path, &no_body).await;
         assert_eq!(reply.status, status, "{path}: {}", reply.text());
     }
     assert_eq!(

@@ -37,8 +37,8 @@ async fn events_go_both_ways() {
     let fired = pair.server.put(path, &json!("it is")).await;
     assert_eq!(fired.status, 200, "{}", fired.text());
     assert_eq!(wait_for_event(&pair.agent, "back").await, "Iml0IGlzIg==");
-    let heard = pair.server.get("/v1/event/list?name=drain").await.json();
-    assert_eq!(heard, json!([]));
+    let listed = pair.server.get("/v1/event/list?name=drain").await.json();
+    assert_eq!(listed, json!([]));
 }
 
 #[tokio::test]
@@ -59,12 +59,12 @@ async fn each_lists_the_other_as_a_member() {
         }
     }
     // The agent reports that it knows one server.
-    let own = pair.agent.get("/v1/agent/self").await.json();
-    assert_eq!(own["Stats"]["consul"]["known_servers"], "1");
-    let info = pair.agent.run(&["catalog", "nodes"]).await;
-    assert_eq!(info.code, 0, "{}", info.err);
-    assert_eq!(info.out.lines().count(), 3, "{}", info.out);
-    let rtt = pair.agent.run(&["catalog", "services", "-tags"]).await;
-    assert_eq!(rtt.code, 0, "{}", rtt.err);
-    assert!(rtt.out.starts_with("consul"), "{}", rtt.out);
+    let agent_self = pair.agent.get("/v1/agent/self").await.json();
+    assert_eq!(agent_self["Stats"]["consul"]["known_servers"], "1");
+    let nodes = pair.agent.run(&["catalog", "nodes"]).await;
+    assert_eq!(nodes.code, 0, "{}", nodes.err);
+    assert_eq!(nodes.out.lines().count(), 3, "{}", nodes.out);
+    let services = pair.agent.run(&["catalog", "services", "-tags"]).await;
+    assert_eq!(services.code, 0, "{}", services.err);
+    assert!(services.out.starts_with("consul"), "{}", services.out);
 }

@@ -9,23 +9,23 @@ use crate::kv::{create_session, kv_op, send, status_and_text, transact, try_acqu
 #[ignore = "needs Consul"]
 async fn agent_forwards_keys_sessions_and_transactions() {
     let pair = pair().await;
-    let at = pair.agent.http();
+    let address = pair.agent.http();
     super::wait_within(30, "the agent has its check", async || {
-        send(at, "GET health/node/c", "").await.json()[0].is_object()
+        send(address, "GET health/node/c", "").await.json()[0].is_object()
     })
     .await;
-    let id = create_session(at, json!({"TTL": "1h", "Behavior": "delete"})).await;
-    assert!(try_acquire(at, "a/lock", &id).await);
+    let id = create_session(address, json!({"TTL": "1h", "Behavior": "delete"})).await;
+    assert!(try_acquire(address, "a/lock", &id).await);
     assert_eq!(
-        status_and_text(at, "PUT kv/a/b/c?flags=7&cas=0", "v").await,
+        status_and_text(address, "PUT kv/a/b/c?flags=7&cas=0", "v").await,
         "200 true"
     );
     assert_eq!(
-        status_and_text(at, "PUT kv/a/b/c?cas=0", "w").await,
+        status_and_text(address, "PUT kv/a/b/c?cas=0", "w").await,
         "200 false"
     );
     assert_eq!(
-        send(at, &format!("PUT session/renew/{id}"), "")
+        send(address, &format!("PUT session/renew/{id}"), "")
             .await
             .json()[0]["Node"],
         "c"
@@ -48,26 +48,29 @@ async fn agent_forwards_keys_sessions_and_transactions() {
     let service =
         json!({"Service": {"Verb": "set", "Node": "x", "Service": {"ID": "s", "Service": "s"}}});
     let check = json!({"Check": {"Verb": "set", "Check": {"Node": "x", "CheckID": "c"}}});
-    let written = transact(at, &[node, service, check, kv_op("set", "t")])
+    let written = transact(address, &[node, service, check, kv_op("set", "t")])
         .await
         .json();
     assert_eq!(
         written["Results"][2]["Check"]["Status"], "critical",
         "{written}"
     );
-    let read = transact(at, &[kv_op("get", "t")]).await.json();
+    let read = transact(address, &[kv_op("get", "t")]).await.json();
     assert_eq!(read["Results"][0]["KV"]["Value"], "dg==");
-    assert_eq!(transact(at, &[kv_op("cas", "t")]).await.status, 409);
+    assert_eq!(transact(address, &[kv_op("cas", "t")]).await.status, 409);
 
-    let wait = format!(
+    let blocking_read = format!(
         "GET kv/a/lock?index={}",
-        send(at, "GET kv/a/lock", "").await.index()
+        send(address, "GET kv/a/lock", "").await.index()
     );
     let destroy = format!("PUT session/destroy/{id}");
-    let (gone, _) = tokio::join!(send(at, &wait, ""), send(at, &destroy, ""));
-    assert_eq!(gone.status, 404);
+    let (deleted, _) = tokio::join!(
+        send(address, &blocking_read, ""),
+        send(address, &destroy, "")
+    );
+    assert_eq!(deleted.status, 404);
     assert_eq!(
-        send(at, &format!("PUT session/renew/{id}"), "")
+        send(address, &format!("PUT session/renew/{id}"), "")
             .await
             .status,
         404

@@ -73,9 +73,12 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let check = json!({"ID": "disk", "Name": "disk", "TTL": "1h", "Status": "passing"});
     let added = pair.agent.put("/v1/agent/check/register", &check).await;
     assert_eq!(added.status, 200, "{}", added.text());
-    let more = json!({"ID": "extra", "Name": "extra", "TTL": "1h", "Status": "passing",
+    let service_check = json!({"ID": "extra", "Name": "extra", "TTL": "1h", "Status": "passing",
         "ServiceID": "web-2"});
-    let added = pair.agent.put("/v1/agent/check/register", &more).await;
+    let added = pair
+        .agent
+        .put("/v1/agent/check/register", &service_check)
+        .await;
     assert_eq!(added.status, 200, "{}", added.text());
     pair.put_ok("/v1/agent/check/pass/extra").await;
     let question = "web.service.consul A";
@@ -135,8 +138,8 @@ async fn killed_agent_leaves_dns_and_restores_everything_on_restart() {
     // Its services stay in the catalog, except what is deregistered meanwhile.
     pair.wait_for_count("web", "", 2).await;
     let body = json!({"Node": "c", "ServiceID": "web-2"});
-    let gone = pair.server.put("/v1/catalog/deregister", &body).await;
-    assert_eq!(gone.status, 200, "{}", gone.text());
+    let deregistered = pair.server.put("/v1/catalog/deregister", &body).await;
+    assert_eq!(deregistered.status, 200, "{}", deregistered.text());
     pair.wait_for_count("web", "", 1).await;
     pair.agent.restart().await;
     wait_for_status(&pair.server, "c", "alive").await;
@@ -200,6 +203,6 @@ async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
     .await;
     assert_eq!(pair.agent.statuses().await["h"], "left");
     // The agent still has its local services.
-    let own = pair.agent.get("/v1/agent/services").await.json();
-    assert_eq!(own["web-1"]["Port"], 8080);
+    let local_services = pair.agent.get("/v1/agent/services").await.json();
+    assert_eq!(local_services["web-1"]["Port"], 8080);
 }

@@ -66,12 +66,12 @@ async fn connection_survives_keepalive_pings() {
     // An agent pings every 30 s, and gives up 10 s later.
     let path = "/v1/health/service/web";
     let index = pair.agent.get(path).await.index();
-    let waiting = format!("{path}?index={index}&wait=42s");
+    let blocking_path = format!("{path}?index={index}&wait=42s");
     let address = pair.agent.http();
     let started = monotonic();
     let pending = async {
         let mut connection = http::Connection::open(address).await;
-        let request = format!("GET {waiting} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        let request = format!("GET {blocking_path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
         connection.send(request.as_bytes()).await;
         connection.reply_within(Duration::from_secs(60)).await
     };
@@ -86,8 +86,8 @@ async fn connection_survives_keepalive_pings() {
 #[ignore = "needs Consul"]
 async fn agents_see_each_other_through_the_server() {
     let pair = pair().await;
-    let own = loopback(3);
-    let second = HttpAgent::consul("d", own, Role::Client, json!({}));
+    let address = loopback(3);
+    let second = HttpAgent::consul("d", address, Role::Client, json!({}));
     let second = second.await;
     // The second agent joins through the first, and discovers the server itself.
     join(&second, pair.agent.address).await;
@@ -140,8 +140,8 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
         .await;
     let path = "/v1/catalog/service/web-sidecar-proxy";
     wait_within(10, "both return the same row", async || {
-        let (ours, theirs) = (pair.agent.get(path).await, pair.server.get(path).await);
-        without_proxy(&ours) == without_proxy(&theirs)
+        let (forwarded, direct) = (pair.agent.get(path).await, pair.server.get(path).await);
+        without_proxy(&forwarded) == without_proxy(&direct)
     })
     .await;
     let row = pair.agent.get(path).await.json()[0].clone();
@@ -152,11 +152,11 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     // The proxy configuration has no effect, and herald warns the operator.
     if !is_control() {
         let log = pair.server.process.log();
-        let warned = log.lines().filter(|line| line.contains("mesh"));
-        let warned: Vec<&str> = warned
+        let warnings = log.lines().filter(|line| line.contains("mesh"));
+        let warnings: Vec<&str> = warnings
             .filter(|line| line.contains("web-sidecar-proxy"))
             .collect();
-        assert_eq!(warned.len(), 1, "{warned:?}");
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
     // The agent's repeated calls on behalf of the proxy do not affect other calls.
     pair.register(json!({"Name": "db", "Port": 81})).await;

@@ -37,7 +37,7 @@ async fn agent_manages_and_executes_prepared_queries() {
             .ttl,
         9
     );
-    for (path, at, expected) in [
+    for (path, pointer, expected) in [
         ("/v1/query", "/0/ID", &id),
         (&path, "/0/Service/Tags", &query["Service"]["Tags"]),
         (
@@ -53,7 +53,7 @@ async fn agent_manages_and_executes_prepared_queries() {
         ("/v1/query/web-c/execute", "/Nodes", &json!([])),
     ] {
         assert_eq!(
-            pair.agent.get(path).await.json().pointer(at),
+            pair.agent.get(path).await.json().pointer(pointer),
             Some(expected),
             "{path}"
         );

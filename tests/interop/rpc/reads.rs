@@ -156,9 +156,9 @@ async fn catalog_endpoints_match_for_all_parameters() {
     let page = pair.agent.get("/v1/internal/ui/nodes").await.json();
     let page = page.as_array().unwrap();
     assert_eq!(page.len(), 3);
-    let own = page.iter().find(|node| node["Node"] == "c").unwrap();
-    assert_eq!(own["Services"].as_array().unwrap().len(), 2);
-    assert_eq!(own["Checks"].as_array().unwrap().len(), 3);
+    let agent_node = page.iter().find(|node| node["Node"] == "c").unwrap();
+    assert_eq!(agent_node["Services"].as_array().unwrap().len(), 2);
+    assert_eq!(agent_node["Checks"].as_array().unwrap().len(), 3);
     let page = pair.agent.get("/v1/internal/ui/node/ext").await.json();
     assert_eq!(page["Services"][0]["ID"], "web-3");
     let page = pair.agent.get("/v1/internal/ui/services").await.json();
@@ -236,14 +236,14 @@ async fn dns_answers_match() {
 #[ignore = "needs Consul"]
 async fn coordinates_match_and_near_sorts_by_them() {
     let pair = populated().await;
-    let none = pair.agent.get("/v1/coordinate/node/none").await;
-    assert_eq!(none.status, 404, "{}", none.text());
+    let missing = pair.agent.get("/v1/coordinate/node/none").await;
+    assert_eq!(missing.status, 404, "{}", missing.text());
     // The agent sends its own within half a minute, and the server has one too.
     for node in ["c", "h"] {
         let path = format!("/v1/coordinate/node/{node}");
         wait_within(60, &format!("{node} has a coordinate"), async || {
-            let known = pair.server.get(&path).await;
-            known.status == 200 && known.json()[0]["Node"] == node
+            let reply = pair.server.get(&path).await;
+            reply.status == 200 && reply.json()[0]["Node"] == node
         })
         .await;
     }

@@ -43,8 +43,8 @@ async fn service_keeps_all_registered_fields() {
     assert_eq!(node["Address"], loopback(2).to_string());
     assert_eq!(node["Meta"]["rack"], "r1");
     assert_eq!(node["TaggedAddresses"]["lan_ipv4"], loopback(2).to_string());
-    let own = pair.agent.get("/v1/agent/self").await.json();
-    assert_eq!(node["ID"], own["Config"]["NodeID"]);
+    let agent_self = pair.agent.get("/v1/agent/self").await.json();
+    assert_eq!(node["ID"], agent_self["Config"]["NodeID"]);
     let checks = row["Checks"].as_array().unwrap();
     let check = checks.iter().find(|it| it["CheckID"] == "web-ttl").unwrap();
     for (key, expected) in [
@@ -124,7 +124,7 @@ async fn wait_for_output(pair: &Pair, check: &str, expected: &str) {
         async || {
             let checks = pair.server.get("/v1/health/node/c").await.json();
             let mut checks = checks.as_array().unwrap().iter();
-            checks.any(|it| it["CheckID"] == check && it["Output"] == expected)
+            checks.any(|row| row["CheckID"] == check && row["Output"] == expected)
         },
     )
     .await;

@@ -74,10 +74,10 @@ async fn mutual_tls_works() {
         "verify_outgoing": true, "verify_server_hostname": true});
     let pair = pair_with(server, agent).await;
     assert_discovery_works(&pair).await;
-    let tags = pair.agent.get("/v1/agent/members").await.json();
-    let mut members = tags.as_array().unwrap().iter();
-    let own = members.find(|member| member["Name"] == "h").unwrap();
-    assert_eq!(own["Tags"]["use_tls"], "1");
+    let body = pair.agent.get("/v1/agent/members").await.json();
+    let mut members = body.as_array().unwrap().iter();
+    let server_member = members.find(|member| member["Name"] == "h").unwrap();
+    assert_eq!(server_member["Tags"]["use_tls"], "1");
 }
 
 #[tokio::test]
@@ -96,8 +96,8 @@ async fn agent_needs_no_certificate_without_verify_incoming() {
 #[ignore = "needs Consul"]
 async fn key_rotation_on_the_server_reaches_the_agent() {
     let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
-    let keyed = json!({"encrypt": key});
-    let pair = pair_with(keyed.clone(), keyed).await;
+    let encrypted = json!({"encrypt": key});
+    let pair = pair_with(encrypted.clone(), encrypted).await;
     assert_discovery_works(&pair).await;
     let other = "mP9wcGQXNFzUmqQAYyWnGWDFBxSQOgeAgBJHbbmnjgI=";
     for (flag, keys) in [
@@ -105,13 +105,13 @@ async fn key_rotation_on_the_server_reaches_the_agent() {
         ("-use", json!({key: 2, other: 2})),
         ("-remove", json!({other: 2})),
     ] {
-        let named = if flag == "-remove" { key } else { other };
-        let done = pair.server.run(&["keyring", flag, named]).await;
-        assert_eq!(done.code, 0, "{flag}: {}{}", done.out, done.err);
-        let rings = pair.server.get("/v1/operator/keyring").await.json();
-        let mut rings = rings.as_array().unwrap().iter();
-        let ring = rings.find(|ring| ring["WAN"] == false).unwrap();
-        assert_eq!((&ring["NumNodes"], &ring["Keys"]), (&json!(2), &keys));
+        let argument = if flag == "-remove" { key } else { other };
+        let finished = pair.server.run(&["keyring", flag, argument]).await;
+        assert_eq!(finished.code, 0, "{flag}: {}{}", finished.out, finished.err);
+        let keyrings = pair.server.get("/v1/operator/keyring").await.json();
+        let mut keyrings = keyrings.as_array().unwrap().iter();
+        let keyring = keyrings.find(|keyring| keyring["WAN"] == false).unwrap();
+        assert_eq!((&keyring["NumNodes"], &keyring["Keys"]), (&json!(2), &keys));
     }
     // A client agent does not forward keyring operations.
     let rejected = pair.agent.get("/v1/operator/keyring").await;

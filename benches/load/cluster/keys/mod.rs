@@ -57,9 +57,9 @@ struct Sample {
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    let fewest = options.keys.min(options.memory_keys);
+    let min_keys = options.keys.min(options.memory_keys);
     ensure!(
-        fewest >= OPERATIONS,
+        min_keys >= OPERATIONS,
         "the keys must fill a transaction of {OPERATIONS}"
     );
     let mut programs = bench.programs()?;

@@ -86,7 +86,7 @@ impl Tally {
 
 /// One period of the measured load.
 struct Phase {
-    counts: LoadStats,
+    stats: LoadStats,
     agent_cpu: Duration,
     elapsed: Duration,
     before: Counters,
@@ -173,15 +173,15 @@ async fn measure(
     time: Duration,
 ) -> Result<Phase> {
     let before = Counters::read(agent, generator).await?;
-    let (cpu, start, mut counts) = (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
-    generator.open_loop(rate, time, &mut counts)?;
+    let (cpu, start, mut stats) = (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
+    generator.open_loop(rate, time, &mut stats)?;
     let (agent_cpu, elapsed) = (
         agent.daemon.cpu_time()?.saturating_sub(cpu),
         start.elapsed(),
     );
-    generator.drain(&mut counts);
+    generator.drain(&mut stats);
     Ok(Phase {
-        counts,
+        stats,
         agent_cpu,
         elapsed,
         before,
@@ -229,18 +229,18 @@ fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
         table.row(title, phases.iter().map(cell)).target(target);
     };
     row("queries/s", "", |it| {
-        format!("{:.0}", per_second(it.counts.sent, it.elapsed))
+        format!("{:.0}", per_second(it.stats.sent, it.elapsed))
     });
-    row("sent", "", |it| it.counts.sent.to_string());
+    row("sent", "", |it| it.stats.sent.to_string());
     row("lost by the agent", "0", |it| {
-        let arrived = it.counts.responses() + it.load_drops();
-        (it.counts.sent.cast_signed() - arrived.cast_signed()).to_string()
+        let arrived = it.stats.responses() + it.load_drops();
+        (it.stats.sent.cast_signed() - arrived.cast_signed()).to_string()
     });
     row("answered with an error", "0", |it| {
-        it.counts.errors.to_string()
+        it.stats.errors.to_string()
     });
     row("latency: p50, p99, max", "p99 <= 10 ms", |it| {
-        it.counts.latencies.to_string()
+        it.stats.latencies.to_string()
     });
     row("agent: % of a core", "", |it| {
         format!("{:.0}", percent_of_core(it.agent_cpu, it.elapsed))
@@ -258,7 +258,7 @@ fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
         it.load_drops().to_string()
     });
     row("load: longest lag behind its schedule", "", |it| {
-        format!("{:.2?}", it.counts.max_lag)
+        format!("{:.2?}", it.stats.max_lag)
     });
     table.print();
 

@@ -52,9 +52,9 @@ impl Condition {
     }
 
     fn evaluate_value(&self, value: Value<'_>) -> bool {
-        let found = self.target.part.extract(value);
+        let selected = self.target.part.extract(value);
         // A missing key equals nothing, so it satisfies every negated comparison.
-        found.is_some_and(|value| self.comparison.evaluate(&value)) != self.negated
+        selected.is_some_and(|value| self.comparison.evaluate(&value)) != self.negated
     }
 }
 
@@ -64,13 +64,13 @@ impl FieldPart {
         match self {
             Self::Whole => Some(value),
             Self::Key(key) => match value {
-                Value::Meta(meta) => meta.get(key).map(Value::Text),
-                Value::Tags(tags) => tags.get(&**key).map(|text| Value::Text(text)),
+                Value::Meta(meta) => meta.get(key).map(Value::String),
+                Value::Tags(tags) => tags.get(&**key).map(|text| Value::String(text)),
                 Value::Addresses(addresses) => addresses.get(key).map(Into::into),
                 _ => None,
             },
             Self::KeyAddress(key) | Self::KeyPort(key) => {
-                let Value::Places(places) = value else {
+                let Value::TaggedAddresses(places) = value else {
                     return None;
                 };
                 let tagged = places.get(key)?;
@@ -88,7 +88,7 @@ impl Comparison {
         match (self, value) {
             (Self::String(expected), value) => as_str(value) == Some(expected),
             (Self::Number(expected), Value::Number(number)) => expected == number,
-            (Self::Bool(expected), Value::Switch(flag)) => expected == flag,
+            (Self::Bool(expected), Value::Bool(flag)) => expected == flag,
             (Self::Matches(regex), value) => as_str(value).is_some_and(|text| regex.is_match(text)),
             (Self::In(expected), value) => contains(value, expected),
             (Self::Empty, value) => is_empty(value),
@@ -100,8 +100,8 @@ impl Comparison {
 
 fn as_str<'a>(value: &'a Value<'_>) -> Option<&'a str> {
     match value {
-        Value::Text(text) => Some(text),
-        Value::Short(short) => std::str::from_utf8(short.as_bytes()).ok(),
+        Value::String(text) => Some(text),
+        Value::Inline(short) => std::str::from_utf8(short.as_bytes()).ok(),
         _ => None,
     }
 }
@@ -109,22 +109,22 @@ fn as_str<'a>(value: &'a Value<'_>) -> Option<&'a str> {
 /// Returns whether `expected` is an element of a list, a key of a map or a substring of a string.
 fn contains(value: &Value<'_>, expected: &str) -> bool {
     match value {
-        Value::Texts(strings) => strings.iter().any(|text| **text == *expected),
+        Value::StringList(strings) => strings.iter().any(|text| **text == *expected),
         Value::Meta(meta) => meta.get(expected).is_some(),
         Value::Tags(tags) => tags.contains_key(expected),
         Value::Addresses(addresses) => addresses.contains_key(expected),
-        Value::Places(places) => places.contains_key(expected),
+        Value::TaggedAddresses(places) => places.contains_key(expected),
         value => as_str(value).is_some_and(|text| text.contains(expected)),
     }
 }
 
 fn is_empty(value: &Value<'_>) -> bool {
     match value {
-        Value::Texts(strings) => strings.is_empty(),
+        Value::StringList(strings) => strings.is_empty(),
         Value::Meta(meta) => meta.is_empty(),
         Value::Tags(tags) => tags.is_empty(),
         Value::Addresses(addresses) => addresses.is_empty(),
-        Value::Places(places) => places.is_empty(),
+        Value::TaggedAddresses(places) => places.is_empty(),
         Value::List { is_empty } => *is_empty,
         _ => false,
     }

@@ -45,16 +45,16 @@ pub enum Field {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FieldType {
     /// Supports `== != in contains matches`; `in` and `contains` search for a substring.
-    Text,
+    String,
     /// `== !=`
     Number,
     /// `== !=`
-    Switch,
+    Bool,
     /// A list of strings. Supports `in` and `contains` (an element) and `is empty`.
-    Texts,
+    StringList,
     /// A map of strings. Supports `in` and `contains` (a key) and `is empty`; each key selects a
     /// string.
-    Pairs,
+    StringMap,
     /// A map of addresses with ports. Like `StringMap`, with `Address` and `Port` below each key.
     AddressMap,
     /// One entry of that map. It has no operators; only its subfields can be compared.
@@ -114,60 +114,60 @@ macro_rules! fields {
 }
 
 fields!(Node: NodeField of row: NodeRow {
-    Id "ID": Text = match row.node.id {
-        Some(id) => Value::Short(InlineString::new(format_args!("{id}"))),
-        None => Value::Text(""),
+    Id "ID": String = match row.node.id {
+        Some(id) => Value::Inline(InlineString::new(format_args!("{id}"))),
+        None => Value::String(""),
     },
-    Name "Node": Text = Value::Text(row.node.name.as_str()),
-    Address "Address": Text = Value::from(&row.node.address),
-    Datacenter "Datacenter": Text = Value::Text(row.datacenter.as_str()),
-    TaggedAddresses "TaggedAddresses": Pairs = Value::Addresses(&row.node.tagged_addresses),
-    Meta "Meta": Pairs = Value::Meta(&row.node.meta),
+    Name "Node": String = Value::String(row.node.name.as_str()),
+    Address "Address": String = Value::from(&row.node.address),
+    Datacenter "Datacenter": String = Value::String(row.datacenter.as_str()),
+    TaggedAddresses "TaggedAddresses": StringMap = Value::Addresses(&row.node.tagged_addresses),
+    Meta "Meta": StringMap = Value::Meta(&row.node.meta),
 });
 
 fields!(Service: ServiceField of row: ServiceRow {
-    Id "ID": Text = Value::Text(row.0.id.as_str()),
-    Name "Service": Text = Value::Text(row.0.name.as_str()),
-    Tags "Tags": Texts = Value::Texts(&row.0.tags),
-    Address "Address": Text = Value::from(&row.0.address),
+    Id "ID": String = Value::String(row.0.id.as_str()),
+    Name "Service": String = Value::String(row.0.name.as_str()),
+    Tags "Tags": StringList = Value::StringList(&row.0.tags),
+    Address "Address": String = Value::from(&row.0.address),
     TaggedAddresses "TaggedAddresses": AddressMap =
-        Value::Places(row.0.tagged_addresses.as_deref().unwrap_or(&NO_TAGGED_ADDRESSES)),
-    Meta "Meta": Pairs = Value::Meta(&row.0.meta),
+        Value::TaggedAddresses(row.0.tagged_addresses.as_deref().unwrap_or(&NO_TAGGED_ADDRESSES)),
+    Meta "Meta": StringMap = Value::Meta(&row.0.meta),
     Port "Port": Number = Value::Number(row.0.port.into()),
     WeightPassing "Weights.Passing": Number = Value::Number(row.0.weights.passing.into()),
     WeightWarning "Weights.Warning": Number = Value::Number(row.0.weights.warning.into()),
-    EnableTagOverride "EnableTagOverride": Switch = Value::Switch(row.0.enable_tag_override),
+    EnableTagOverride "EnableTagOverride": Bool = Value::Bool(row.0.enable_tag_override),
     // Service mesh fields: clients filter on them, but they are always empty in herald.
-    Kind "Kind": Text = Value::Text(""),
-    DestinationName "Proxy.DestinationServiceName": Text = Value::Text(""),
-    DestinationId "Proxy.DestinationServiceID": Text = Value::Text(""),
-    LocalAddress "Proxy.LocalServiceAddress": Text = Value::Text(""),
+    Kind "Kind": String = Value::String(""),
+    DestinationName "Proxy.DestinationServiceName": String = Value::String(""),
+    DestinationId "Proxy.DestinationServiceID": String = Value::String(""),
+    LocalAddress "Proxy.LocalServiceAddress": String = Value::String(""),
     LocalPort "Proxy.LocalServicePort": Number = Value::Number(0),
     Upstreams "Proxy.Upstreams": List = Value::List { is_empty: true },
-    GatewayMode "Proxy.MeshGateway.Mode": Text = Value::Text(""),
-    ExposeChecks "Proxy.Expose.Checks": Switch = Value::Switch(false),
+    GatewayMode "Proxy.MeshGateway.Mode": String = Value::String(""),
+    ExposeChecks "Proxy.Expose.Checks": Bool = Value::Bool(false),
     ExposePaths "Proxy.Expose.Paths": List = Value::List { is_empty: true },
-    Native "Connect.Native": Switch = Value::Switch(false),
+    Native "Connect.Native": Bool = Value::Bool(false),
 });
 
 fields!(Check: CheckField of row: CheckRow {
-    Node "Node": Text = Value::Text(row.node),
-    Id "CheckID": Text = Value::Text(row.check.id.as_str()),
-    Name "Name": Text = Value::Text(&row.check.name),
-    Status "Status": Text = Value::Text(row.check.status.as_str()),
-    Notes "Notes": Text = Value::Text(&row.check.notes),
-    Output "Output": Text = Value::Text(&row.check.output),
-    ServiceId "ServiceID": Text =
-        Value::Text(row.check.service_id.as_ref().map_or("", |id| id.as_str())),
-    ServiceName "ServiceName": Text = Value::Text(row.service_name),
-    ServiceTags "ServiceTags": Texts = Value::Texts(row.service_tags),
-    Type "Type": Text = Value::Text(row.check.check_type.as_str()),
+    Node "Node": String = Value::String(row.node),
+    Id "CheckID": String = Value::String(row.check.id.as_str()),
+    Name "Name": String = Value::String(&row.check.name),
+    Status "Status": String = Value::String(row.check.status.as_str()),
+    Notes "Notes": String = Value::String(&row.check.notes),
+    Output "Output": String = Value::String(&row.check.output),
+    ServiceId "ServiceID": String =
+        Value::String(row.check.service_id.as_ref().map_or("", |id| id.as_str())),
+    ServiceName "ServiceName": String = Value::String(row.service_name),
+    ServiceTags "ServiceTags": StringList = Value::StringList(row.service_tags),
+    Type "Type": String = Value::String(row.check.check_type.as_str()),
 });
 
 fields!(Member: MemberField of row: MemberRow {
-    Name "Name": Text = Value::Text(&row.0.name),
+    Name "Name": String = Value::String(&row.0.name),
     Port "Port": Number = Value::Number(row.0.port.into()),
-    Tags "Tags": Pairs = Value::Tags(&row.0.tags),
+    Tags "Tags": StringMap = Value::Tags(&row.0.tags),
     Status "Status": Number = Value::Number(row.0.status as i64),
     ProtocolMin "ProtocolMin": Number = Value::Number(row.0.versions[0].into()),
     ProtocolMax "ProtocolMax": Number = Value::Number(row.0.versions[1].into()),
@@ -263,7 +263,7 @@ pub(super) enum FieldPart {
 
 impl SelectorTarget {
     /// Looks up `selector` in the given kind of row.
-    pub(super) fn find(rows: RowKind, selector: &Selector) -> Option<Self> {
+    pub(super) fn find(row_kind: RowKind, selector: &Selector) -> Option<Self> {
         let checks = [("Checks", Field::Checks, FieldType::List)];
         let columns = [
             NodeRow::COLUMNS,
@@ -274,18 +274,18 @@ impl SelectorTarget {
         let mut columns = columns.into_iter().flatten().chain(&checks);
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
         columns.find_map(|&(name, field, kind)| {
-            let name = rows.selector(field, name)?;
+            let name = row_kind.selector(field, name)?;
             let name: Vec<&str> = name.split('.').collect();
             // Whatever follows the field's name in the selector must be a map key or a subfield of
             // one.
             let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
                 (_, []) => (FieldPart::Whole, kind),
-                (FieldType::Pairs, &[key]) => (FieldPart::Key(key.into()), FieldType::Text),
+                (FieldType::StringMap, &[key]) => (FieldPart::Key(key.into()), FieldType::String),
                 (FieldType::AddressMap, &[key]) => {
                     (FieldPart::Key(key.into()), FieldType::AddressEntry)
                 }
                 (FieldType::AddressMap, &[key, "Address"]) => {
-                    (FieldPart::KeyAddress(key.into()), FieldType::Text)
+                    (FieldPart::KeyAddress(key.into()), FieldType::String)
                 }
                 (FieldType::AddressMap, &[key, "Port"]) => {
                     (FieldPart::KeyPort(key.into()), FieldType::Number)
@@ -297,7 +297,7 @@ impl SelectorTarget {
                 part,
                 kind,
                 // Only a health row has several checks.
-                repeated: rows == RowKind::Health && matches!(field, Field::Check(_)),
+                repeated: row_kind == RowKind::Health && matches!(field, Field::Check(_)),
             })
         })
     }

@@ -138,8 +138,8 @@ impl<'a> Lexer<'a> {
         if !self.peek().is_some_and(|first| first.is_ascii_alphabetic()) {
             return Err(SyntaxError::expected(self.position, &["[a-zA-Z]"]));
         }
-        let is_inner = |ch: char| ch.is_ascii_alphanumeric() || ch == '_';
-        Ok(self.take_while(is_inner))
+        let is_word_char = |ch: char| ch.is_ascii_alphanumeric() || ch == '_';
+        Ok(self.take_while(is_word_char))
     }
 
     /// Reads a bracketed key: `["key"]`.
@@ -175,8 +175,8 @@ impl<'a> Lexer<'a> {
         }
         match self.peek() {
             Some(ch) if !is_space(ch) && ch != ')' => {
-                let after = &["\")\"", "[ \\t\\r\\n]", "EOF"];
-                Err(SyntaxError::expected(self.position, after))
+                let expected = &["\")\"", "[ \\t\\r\\n]", "EOF"];
+                Err(SyntaxError::expected(self.position, expected))
             }
             _ => Ok(number),
         }

@@ -7,12 +7,12 @@ use super::{MAX_CONDITIONS, MAX_NESTING};
 
 const SPACE: &str = "[ \\t\\r\\n]";
 /// The tokens that may follow a whole expression.
-const AFTER: &[&str] = &["\"and\"", "\"or\"", SPACE, "EOF"];
+const EXPECTED_AFTER_EXPRESSION: &[&str] = &["\"and\"", "\"or\"", SPACE, "EOF"];
 /// The tokens that may follow an expression in parentheses.
-const AFTER_INSIDE: &[&str] = &["\")\"", "\"and\"", "\"or\"", SPACE];
-const START: &[&str] = &["\"(\"", "\"not\"", SPACE, "selector", "value"];
-const VALUE: &[&str] = &["number", "string", "word"];
-const AFTER_SELECTOR: &[&str] = &[
+const EXPECTED_AFTER_INNER: &[&str] = &["\")\"", "\"and\"", "\"or\"", SPACE];
+const EXPECTED_AT_START: &[&str] = &["\"(\"", "\"not\"", SPACE, "selector", "value"];
+const EXPECTED_VALUE: &[&str] = &["number", "string", "word"];
+const EXPECTED_AFTER_SELECTOR: &[&str] = &[
     "\"!=\"",
     "\"==\"",
     "\"contains\"",
@@ -26,8 +26,8 @@ const AFTER_SELECTOR: &[&str] = &[
 ///
 /// # Errors
 /// [`SyntaxError`] if the filter violates the grammar or exceeds a limit.
-pub(super) fn parse(text: &str) -> Result<Expression, SyntaxError> {
-    let mut lexer = Lexer::new(text);
+pub(super) fn parse(message: &str) -> Result<Expression, SyntaxError> {
+    let mut lexer = Lexer::new(message);
     let (token, position) = lexer.next_token()?;
     let mut parser = Parser {
         lexer,
@@ -39,7 +39,10 @@ pub(super) fn parse(text: &str) -> Result<Expression, SyntaxError> {
     // Trailing input is an error, or a typo would silently shorten the filter.
     match parser.token {
         Token::End => Ok(expression),
-        _ => Err(SyntaxError::expected(parser.position, AFTER)),
+        _ => Err(SyntaxError::expected(
+            parser.position,
+            EXPECTED_AFTER_EXPRESSION,
+        )),
     }
 }
 
@@ -71,8 +74,8 @@ impl Parser<'_> {
     fn parse_not(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
         // Every recursive path passes through here, so this check bounds the stack depth.
         if depth > MAX_NESTING {
-            let text = format!("nested more than {MAX_NESTING} deep");
-            return Err(SyntaxError::other(self.position, text));
+            let message = format!("nested more than {MAX_NESTING} deep");
+            return Err(SyntaxError::other(self.position, message));
         }
         if self.is_word("not") {
             let word = self.advance()?;
@@ -89,7 +92,7 @@ impl Parser<'_> {
         self.advance()?;
         let inner = self.parse_or(depth + 1)?;
         if self.token != Token::RightParen {
-            return Err(SyntaxError::expected(self.position, AFTER_INSIDE));
+            return Err(SyntaxError::expected(self.position, EXPECTED_AFTER_INNER));
         }
         self.advance()?;
         Ok(inner)
@@ -100,8 +103,8 @@ impl Parser<'_> {
         // Every condition is evaluated for every row, so their number is limited.
         self.conditions += 1;
         if self.conditions > MAX_CONDITIONS {
-            let text = format!("more than {MAX_CONDITIONS} conditions");
-            return Err(SyntaxError::other(self.position, text));
+            let message = format!("more than {MAX_CONDITIONS} conditions");
+            return Err(SyntaxError::other(self.position, message));
         }
         let condition = match first {
             Token::Path { parts, indexed } => self.parse_after_path(parts, indexed)?,
@@ -110,7 +113,7 @@ impl Parser<'_> {
                 let negated = self.negation_before("in")?;
                 self.parse_in_selector(value, negated)?
             }
-            _ => return Err(SyntaxError::expected(self.position, START)),
+            _ => return Err(SyntaxError::expected(self.position, EXPECTED_AT_START)),
         };
         Ok(Expression::Condition(condition))
     }
@@ -154,7 +157,10 @@ impl Parser<'_> {
             let words = &["\"contains\"", "\"in\"", "\"matches\""];
             return Err(SyntaxError::expected(self.position, words));
         }
-        Err(SyntaxError::expected(self.position, AFTER_SELECTOR))
+        Err(SyntaxError::expected(
+            self.position,
+            EXPECTED_AFTER_SELECTOR,
+        ))
     }
 
     /// Consumes an optional `not` and checks that `word` follows. Returns whether `not` was
@@ -195,7 +201,7 @@ impl Parser<'_> {
                 indexed: false,
             } => parts.join("."),
             Token::Number(value) | Token::Quoted(value) => value.clone(),
-            _ => return Err(SyntaxError::expected(self.position, VALUE)),
+            _ => return Err(SyntaxError::expected(self.position, EXPECTED_VALUE)),
         };
         self.advance()?;
         Ok(value)
@@ -205,7 +211,7 @@ impl Parser<'_> {
     fn expect_operand(&mut self) -> Result<Token, SyntaxError> {
         match self.token {
             Token::Path { .. } | Token::Number(_) | Token::Quoted(_) => self.advance(),
-            _ => Err(SyntaxError::expected(self.position, START)),
+            _ => Err(SyntaxError::expected(self.position, EXPECTED_AT_START)),
         }
     }
 

@@ -70,23 +70,31 @@ impl Resolver {
         };
         // Convert the value now, so that evaluating a row cannot fail.
         let comparison = match (&condition.operator, target.kind) {
-            (Operator::Equal(value), FieldType::Text) => Comparison::String(value.as_str().into()),
+            (Operator::Equal(value), FieldType::String) => {
+                Comparison::String(value.as_str().into())
+            }
             (Operator::Equal(value), FieldType::Number) => {
                 coerce(value, parse_int(value).map(Comparison::Number))?
             }
-            (Operator::Equal(value), FieldType::Switch) => {
+            (Operator::Equal(value), FieldType::Bool) => {
                 coerce(value, parse_bool(value).map(Comparison::Bool))?
             }
-            (Operator::Matches(expression), FieldType::Text) => {
+            (Operator::Matches(expression), FieldType::String) => {
                 Comparison::Matches(self.compile(expression)?)
             }
             (
                 Operator::In(value),
-                FieldType::Text | FieldType::Texts | FieldType::Pairs | FieldType::AddressMap,
+                FieldType::String
+                | FieldType::StringList
+                | FieldType::StringMap
+                | FieldType::AddressMap,
             ) => Comparison::In(value.as_str().into()),
             (
                 Operator::Empty,
-                FieldType::Texts | FieldType::Pairs | FieldType::AddressMap | FieldType::List,
+                FieldType::StringList
+                | FieldType::StringMap
+                | FieldType::AddressMap
+                | FieldType::List,
             ) => Comparison::Empty,
             _ => return Err(invalid_operator()),
         };

@@ -13,16 +13,16 @@ use herald_types::{
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
     /// A string.
-    Text(&'a str),
+    String(&'a str),
     /// An address or ID formatted inline. The longest is an IPv6 address with an embedded IPv4
     /// address.
-    Short(InlineString<45>),
+    Inline(InlineString<45>),
     /// A number.
     Number(i64),
     /// A boolean.
-    Switch(bool),
+    Bool(bool),
     /// A list of strings.
-    Texts(&'a [Arc<str>]),
+    StringList(&'a [Arc<str>]),
     /// Metadata.
     Meta(&'a Meta),
     /// The gossip tags of a member.
@@ -30,7 +30,7 @@ pub enum Value<'a> {
     /// Addresses by label.
     Addresses(&'a BTreeMap<Box<str>, Address>),
     /// Addresses with ports by label.
-    Places(&'a TaggedAddresses),
+    TaggedAddresses(&'a TaggedAddresses),
     /// A list of which filters can only test whether it is empty.
     List {
         /// Whether the list is empty.
@@ -43,10 +43,10 @@ pub enum Value<'a> {
 impl<'a> From<&'a Address> for Value<'a> {
     fn from(address: &'a Address) -> Self {
         match address {
-            Address::None => Self::Text(""),
-            Address::V4(ip) => Self::Short(InlineString::new(format_args!("{ip}"))),
-            Address::V6(ip) => Self::Short(InlineString::new(format_args!("{ip}"))),
-            Address::Text(text) => Self::Text(text),
+            Address::None => Self::String(""),
+            Address::V4(ip) => Self::Inline(InlineString::new(format_args!("{ip}"))),
+            Address::V6(ip) => Self::Inline(InlineString::new(format_args!("{ip}"))),
+            Address::Text(text) => Self::String(text),
         }
     }
 }

@@ -46,11 +46,11 @@ impl Forwarder {
         };
         let mut methods = vec![catalog::ListServices::METHOD, catalog::ListNodes::METHOD];
         methods.extend(watches_checks.then_some(health::ChecksInState::METHOD));
-        let polls = methods
+        let queries = methods
             .iter()
             .map(|it| Box::pin(self.fetch_index(context, it)));
         // Block until any one list changes, then read the other indexes without blocking.
-        let (first, position, _) = select_all(polls).await;
+        let (first, position, _) = select_all(queries).await;
         let mut index = first?;
         // That list's index is already known.
         methods.remove(position);

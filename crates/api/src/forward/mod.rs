@@ -210,12 +210,12 @@ impl Forwarder {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        let until = clock::now() + wait;
+        let wait_deadline = clock::now() + wait;
         // Servers add up to a sixteenth of jitter.
-        let deadline = until + wait / 16 + limit;
+        let deadline = wait_deadline + wait / 16 + limit;
         let request = || {
             // Each attempt gets the remainder of the wait.
-            let remaining = until.saturating_duration_since(clock::now());
+            let remaining = wait_deadline.saturating_duration_since(clock::now());
             let mut header =
                 Header::new(context, self.config.target_datacenter(context), remaining);
             header.shared.crossed_wan = self.servers.path == ServerPath::Wan;
@@ -229,20 +229,20 @@ impl Forwarder {
             if context.consistency != Consistency::Stale {
                 self.servers.calls.ensure_reachable().await?;
             }
-            let (target, sent) = (self.servers.rotation.first(), clock::now());
+            let (target, sent_at) = (self.servers.rotation.first(), clock::now());
             match caller.call_with(method, &request, deadline).await {
                 // A read changes nothing, so it is safe to send again.
                 Err(CallerError::Call(CallError::Broken(error)))
-                    if retries.should_retry(servers, sent, clock::now())
+                    if retries.should_retry(servers, sent_at, clock::now())
                         && clock::now() < deadline =>
                 {
                     tracing::debug!("retrying {method}: {error}");
                 }
                 // The remote server could not reach its leader. Try another after a short delay, by
                 // which time there may be a new one.
-                Err(CallerError::Call(CallError::Remote(text)))
+                Err(CallerError::Call(CallError::Remote(message)))
                     if self.servers.path == ServerPath::Wan
-                        && is_forwarding_failure(&text)
+                        && is_forwarding_failure(&message)
                         && !budget.is_zero()
                         && clock::now() + LOST_LEADER_DELAY < deadline =>
                 {

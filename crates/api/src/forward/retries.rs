@@ -19,11 +19,11 @@ pub(super) struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// Records a call that was `sent` and failed `now`. Returns whether to try another of the
+    /// Records a call that was `sent_at` and failed `now`. Returns whether to try another of the
     /// `servers`.
-    pub(super) fn should_retry(&mut self, servers: usize, sent: Instant, now: Instant) -> bool {
+    pub(super) fn should_retry(&mut self, servers: usize, sent_at: Instant, now: Instant) -> bool {
         // The earlier failures belong to a past outage, so start counting again.
-        if now > sent + HEALTHY_AFTER {
+        if now > sent_at + HEALTHY_AFTER {
             *self = Self::default();
         }
         self.count += 1;
@@ -39,9 +39,9 @@ mod tests {
     fn decisions<const N: usize>(servers: usize, calls: [u64; N]) -> [bool; N] {
         let (mut retries, mut now) = (RetryBudget::default(), herald_base::clock::now());
         calls.map(|seconds| {
-            let sent = now;
+            let sent_at = now;
             now += Duration::from_secs(seconds);
-            retries.should_retry(servers, sent, now)
+            retries.should_retry(servers, sent_at, now)
         })
     }
 

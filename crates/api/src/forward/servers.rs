@@ -104,7 +104,7 @@ impl Servers {
     /// connections per address.
     fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath) -> Self {
         let default_limit = pool.max_streams();
-        let (blame, max_waits, max_follows) = match path {
+        let (rotate_policy, max_blocking_queries, max_view_watches) = match path {
             ServerPath::Local => (RotatePolicy::AnyError, default_limit, MAX_VIEW_WATCHES),
             // An error relayed from another datacenter says nothing about the local server.
             ServerPath::Relayed => (
@@ -122,16 +122,16 @@ impl Servers {
             Caller::new(
                 pool.with_separate_limit(permits),
                 Arc::clone(&rotation),
-                blame,
+                rotate_policy,
             )
         };
-        let blocking_queries = caller(max_waits);
+        let blocking_queries = caller(max_blocking_queries);
         Self {
             path,
             calls: caller(default_limit),
             consistent_blocking_queries: blocking_queries.blocking(),
             blocking_queries,
-            view_watches: caller(max_follows),
+            view_watches: caller(max_view_watches),
             heartbeats_from: Arc::default(),
             has_consul: Arc::default(),
             last_failure: Arc::default(),

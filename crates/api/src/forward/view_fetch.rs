@@ -33,11 +33,11 @@ impl ViewSource for Forwarder {
             if missing && !update.has_leader && options.consistency == Consistency::Stale {
                 // A partitioned server cannot know that a name does not exist, so confirm with the
                 // leader.
-                let fresh = ReadOptions {
+                let leader_options = ReadOptions {
                     consistency: Consistency::Default,
                     ..options.clone()
                 };
-                return self.fetch_update(key, &fresh).await;
+                return self.fetch_update(key, &leader_options).await;
             }
             Ok(update)
         })
@@ -52,9 +52,9 @@ impl ViewSource for Forwarder {
         &self,
         index: Index,
         wait: Duration,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Option<ViewUpdate>> {
-        Box::pin(self.send_heartbeat(index, wait, limit))
+        Box::pin(self.send_heartbeat(index, wait, timeout))
     }
 }
 
@@ -221,7 +221,7 @@ impl Forwarder {
         &self,
         index: Index,
         wait: Duration,
-        limit: Duration,
+        timeout: Duration,
     ) -> Option<ViewUpdate> {
         let servers = &self.servers;
         let server = servers.rotation.first()?;
@@ -234,7 +234,7 @@ impl Forwarder {
             wait: u64::try_from(wait.as_nanos()).ok()?,
         });
         // Allow for the server's jitter of up to a sixteenth.
-        let deadline = clock::now() + wait + wait / 16 + limit;
+        let deadline = clock::now() + wait + wait / 16 + timeout;
         let response = servers
             .view_watches
             .call(HEARTBEAT, &request, deadline)
@@ -242,8 +242,8 @@ impl Forwarder {
         // An error from the server itself, unlike a broken connection, means that it does not
         // support heartbeats.
         if let Err(CallerError::Call(CallError::Remote(_))) = &response {
-            let later = clock::now() + HEARTBEAT_RETRY;
-            servers.heartbeats_from.store(Some(later.into()));
+            let retry_at = clock::now() + HEARTBEAT_RETRY;
+            servers.heartbeats_from.store(Some(retry_at.into()));
         }
         let bytes = response.ok()?;
         let update = empty_update(decode(&bytes).ok()?);

@@ -39,8 +39,8 @@ impl<'a> FailoverRecord<'a> {
 }
 
 impl Row for FailoverRecord<'_> {
-    fn redact(&mut self, grants: &dyn TokenPermissions) -> bool {
-        can_read_service(grants, &self.name)
+    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+        can_read_service(permissions, &self.name)
     }
 }
 
@@ -50,10 +50,10 @@ impl Api {
     pub async fn resolve_failover_targets(
         &self,
         caller: &RequestContext,
-        names: &mut [FailoverRecord<'_>],
+        records: &mut [FailoverRecord<'_>],
     ) {
         let mut searches = Vec::new();
-        for name in names {
+        for name in records {
             searches.push(async move {
                 let datacenters = name.datacenters.split(',').filter_map(|it| it.parse().ok());
                 let mut reads = Vec::new();

@@ -29,7 +29,7 @@ const SERVER: &str = "127.0.0.81:27300";
 
 /// A server named `rsrv` in `dc1`.
 pub(super) struct Fixture {
-    pub(super) methods: RpcService,
+    pub(super) service: RpcService,
     /// Keeps the pools' tasks alive.
     tasks: Tasks,
 }
@@ -43,23 +43,23 @@ impl Fixture {
     pub(super) async fn in_datacenter(datacenter: &str) -> Self {
         let (writer, reader) = open_server();
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
-        let proposer =
+        let raft_node =
             raft::start_single_node_at(SERVER.parse().unwrap(), writer, &metrics, &tasks).await;
         let config = Config::new(datacenter.parse().unwrap(), SERVER.parse().unwrap());
         let membership = Membership {
             lan: pool(Scope::Lan, "rsrv", Ipv4Addr::LOCALHOST, &tasks),
             wan: Some(pool(Scope::Wan, "rsrv.dc1", Ipv4Addr::LOCALHOST, &tasks)),
         };
-        let api = Api::new(config, reader, proposer).with_gossip(Some(membership.clone()));
+        let api = Api::new(config, reader, raft_node).with_gossip(Some(membership.clone()));
         Self {
-            methods: RpcService::new(api, membership),
+            service: RpcService::new(api, membership),
             tasks,
         }
     }
 
     /// Adds an agent to the LAN pool and waits until the server knows it.
     pub(super) async fn with_agent(self, name: &str) -> Self {
-        let lan = &self.methods.membership.lan;
+        let lan = &self.service.membership.lan;
         let agent = pool(Scope::Lan, name, Ipv4Addr::LOCALHOST, &self.tasks);
         let mut changes = lan.members_changed();
         let target = lan.address().to_string().parse().unwrap();
@@ -73,7 +73,7 @@ impl Fixture {
 
     /// Adds an agent at `ip` whose name is already taken, and waits until the pool has rejected it.
     pub(super) async fn with_conflicting_agent(self, name: &str, ip: Ipv4Addr) -> Self {
-        let lan = &self.methods.membership.lan;
+        let lan = &self.service.membership.lan;
         let agent = pool(Scope::Lan, name, ip, &self.tasks);
         let target = lan.address().to_string().parse().unwrap();
         agent.join(&[target], false).await;
@@ -96,7 +96,7 @@ impl Fixture {
             peer,
             verified,
         };
-        self.methods.call(call).await
+        self.service.call(call).await
     }
 
     /// Calls a method from the address `ip`.
@@ -107,18 +107,18 @@ impl Fixture {
             peer: ip.into(),
             verified: true,
         };
-        self.methods.call(call).await
+        self.service.call(call).await
     }
 
     /// Encodes `request` and calls a method. Panics if the call fails.
     pub(super) async fn call_ok(&self, method: &str, request: &impl Encode) -> Vec<u8> {
-        let answer = self.call(method, &to_msgpack(request)).await;
-        answer.unwrap_or_else(|fault| panic!("{method}: {fault}"))
+        let response = self.call(method, &to_msgpack(request)).await;
+        response.unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
     pub(super) async fn write(&self, operation: impl Into<herald_store::Operation>) -> Index {
         let context = RequestContext::default();
-        let server = self.methods.api.server().unwrap();
+        let server = self.service.api.server().unwrap();
         server.commit(&context, vec![operation]).await.unwrap().0
     }
 }

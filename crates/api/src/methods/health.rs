@@ -62,8 +62,8 @@ impl Read for ServiceNodes {
             })
         };
         // Whether to hide depends on all matching instances, so iterate over them twice.
-        let hides = !self.marks_unreachable && should_hide_unreachable(state, rows());
-        let visible = rows().filter(move |(node, _)| !(hides && node.unreachable));
+        let hides_unreachable = !self.marks_unreachable && should_hide_unreachable(state, rows());
+        let visible = rows().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
         let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
         visible.map(|(node, instance)| {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
@@ -72,8 +72,8 @@ impl Read for ServiceNodes {
                 // Only the check that explains the status gets a timestamp.
                 if let Some(fault) = node.worst_check_of(instance) {
                     let checks = row.checks.iter_mut().flatten();
-                    let same = checks.filter(|check| check.id == fault.check.id.as_str());
-                    same.for_each(|check| check.since = fault.since.0);
+                    let matching = checks.filter(|check| check.id == fault.check.id.as_str());
+                    matching.for_each(|check| check.since = fault.since.0);
                 }
             }
             row

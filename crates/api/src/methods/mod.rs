@@ -78,11 +78,11 @@ const METHODS: &[MethodEntry] = &[
     read::<query::List>(),
     read::<query::Get>(),
     read::<query::Explain>(),
-    (query::EXECUTE, |methods, call| {
-        Box::pin(query::serve_execute(methods, call))
+    (query::EXECUTE, |service, call| {
+        Box::pin(query::serve_execute(service, call))
     }),
-    (query::EXECUTE_REMOTE, |methods, call| {
-        Box::pin(query::serve_execute_remote(methods, call))
+    (query::EXECUTE_REMOTE, |service, call| {
+        Box::pin(query::serve_execute_remote(service, call))
     }),
     lookup::<status::Configuration>(),
     lookup::<status::Ping>(),
@@ -91,11 +91,11 @@ const METHODS: &[MethodEntry] = &[
     lookup::<status::Voters>(),
     lookup::<status::Stats>(),
     // These neither return nor change replicated state, and call the authorizer themselves.
-    (HEARTBEAT, |methods, call| {
-        Box::pin(status::heartbeat(methods, call))
+    (HEARTBEAT, |service, call| {
+        Box::pin(status::heartbeat(service, call))
     }),
-    (KEYRING_OPERATION, |methods, call| {
-        Box::pin(internal::keyring_operation(methods, call))
+    (KEYRING_OPERATION, |service, call| {
+        Box::pin(internal::keyring_operation(service, call))
     }),
 ];
 

@@ -27,13 +27,13 @@ const LISTS: [(&str, Option<&str>); 7] = [
 ];
 
 /// Handles a replication call from a secondary. Returns `None` for any other call.
-pub(super) async fn handle(methods: &RpcService, call: Call<'_>) -> Option<CallResult> {
+pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallResult> {
     if call.method == APPLY {
         let context = RequestContext {
             token: token(call),
             ..RequestContext::default()
         };
-        let allowed = methods
+        let allowed = service
             .api
             .authorize(&context, &[Resource::OPERATOR.write("")]);
         // Acknowledge and discard the report, so that the secondary stops retrying.
@@ -42,12 +42,12 @@ pub(super) async fn handle(methods: &RpcService, call: Call<'_>) -> Option<CallR
     let (_, key) = LISTS.iter().find(|(method, _)| *method == call.method)?;
     // Replication uses stale reads. Any other read comes from a user, who should learn that the
     // feature is unsupported.
-    let context = methods.context(call).ok()?;
-    if context.consistency != Consistency::Stale || methods.api.is_remote(&context) {
+    let context = service.context(call).ok()?;
+    if context.consistency != Consistency::Stale || service.api.is_remote(&context) {
         return None;
     }
     Some(
-        empty_list(methods, &context, *key)
+        empty_list(service, &context, *key)
             .await
             .map_err(Into::into),
     )
@@ -55,13 +55,13 @@ pub(super) async fn handle(methods: &RpcService, call: Call<'_>) -> Option<CallR
 
 /// Returns an empty list. A blocking query gets it when its wait times out.
 async fn empty_list(
-    methods: &RpcService,
+    service: &RpcService,
     context: &RequestContext,
     key: Option<&str>,
 ) -> Result<Vec<u8>, MethodError> {
-    methods.api.authorize(context, &[])?;
+    service.api.authorize(context, &[])?;
     // With no scopes, nothing but the timeout or a lost leader ends the wait.
-    let (_, meta) = methods.api.server()?.blocking_query(context, &[]).await?;
+    let (_, meta) = service.api.server()?.blocking_query(context, &[]).await?;
     let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
     let Some(key) = key else {
         // A single byte string: the number of entries, followed by the other fields.

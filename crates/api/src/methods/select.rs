@@ -21,19 +21,22 @@ pub(super) struct ServiceSelector {
 
 impl ServiceSelector {
     /// Validates a request that must name a service.
-    pub(super) fn new(request: &ServiceRequest<'_>, rows: RowKind) -> Result<Self, MethodError> {
+    pub(super) fn new(
+        request: &ServiceRequest<'_>,
+        row_kind: RowKind,
+    ) -> Result<Self, MethodError> {
         if request.service_name.is_empty() {
             return Err(MethodError::invalid("Must provide service name"));
         }
-        Self::with_optional_name(request, rows)
+        Self::with_optional_name(request, row_kind)
     }
 
     /// Validates a request that need not name a service.
     pub(super) fn with_optional_name(
         request: &ServiceRequest<'_>,
-        rows: RowKind,
+        row_kind: RowKind,
     ) -> Result<Self, MethodError> {
-        let mut selection = Selection::new(&request.options, rows)?
+        let mut selection = Selection::new(&request.options, row_kind)?
             .with_node_options(request.node_meta.as_ref(), &request.source);
         // Agents before Consul 1.3 send a single tag in a separate field.
         let tags = match &request.service_tag {
@@ -54,8 +57,8 @@ impl ServiceSelector {
         })
     }
 
-    pub(super) fn watch_key(&self, of_service: fn(ServiceName) -> WatchKey) -> WatchKey {
-        self.name.clone().map_or(WatchKey::Services, of_service)
+    pub(super) fn watch_key(&self, to_key: fn(ServiceName) -> WatchKey) -> WatchKey {
+        self.name.clone().map_or(WatchKey::Services, to_key)
     }
 
     pub(super) fn estimated_rows(&self, state: &State) -> usize {

@@ -27,17 +27,17 @@ impl FetchLimiter {
         }
     }
 
-    /// Admits a fetch if there is capacity, and returns whether it did. Only a `first` fetch counts
+    /// Admits a fetch if there is capacity, and returns whether it did. Only a `is_first` fetch counts
     /// against the rate.
-    pub(super) fn try_acquire(&mut self, now: Instant, first: bool) -> bool {
+    pub(super) fn try_acquire(&mut self, now: Instant, is_first: bool) -> bool {
         if self.in_flight >= self.max_in_flight {
             return false;
         }
-        if first {
-            let since = now.saturating_duration_since(self.last_refill);
+        if is_first {
+            let elapsed = now.saturating_duration_since(self.last_refill);
             // The bucket holds one second's worth of tokens, which bounds a burst.
-            let since = since.min(Duration::from_secs(1)).as_secs_f64();
-            self.tokens = (self.tokens + since * self.per_second).min(self.per_second);
+            let elapsed = elapsed.min(Duration::from_secs(1)).as_secs_f64();
+            self.tokens = (self.tokens + elapsed * self.per_second).min(self.per_second);
             self.last_refill = now;
             if self.tokens < 1.0 {
                 return false;

@@ -117,13 +117,13 @@ impl ViewMetrics {
     #[expect(clippy::cast_precision_loss, reason = "metric values")]
     fn new(metrics: &Metrics, views: &Arc<AtomicUsize>) -> Self {
         let counter = |name, help| metrics.register(name, help, Counter::default());
-        let show = |name, help, count: &Arc<AtomicUsize>| {
+        let gauge = |name, help, count: &Arc<AtomicUsize>| {
             let count = Arc::clone(count);
             metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
         };
         let missing = Arc::default();
-        show("views", "Names that are cached and watched for DNS", views);
-        show("views_missing", "Names in the negative cache", &missing);
+        gauge("views", "Names that are cached and watched for DNS", views);
+        gauge("views_missing", "Names in the negative cache", &missing);
         Self {
             fetches: counter(
                 "views_reads",
@@ -142,7 +142,7 @@ impl ViewMetrics {
 impl ViewTask {
     pub(super) fn new(
         config: Config,
-        start: Dependencies,
+        dependencies: Dependencies,
         wakeup: watch::Sender<()>,
         metrics: &Metrics,
         tasks: &Tasks,
@@ -152,7 +152,7 @@ impl ViewTask {
         let view_metrics = ViewMetrics::new(metrics, &view_count);
         let now = clock::now();
         let shared = Shared {
-            source: start.source,
+            source: dependencies.source,
             permits: Arc::new(Semaphore::new(config.timing.max_blocking_queries)),
             timing: config.timing.clone(),
             reports: report_sender,
@@ -160,9 +160,9 @@ impl ViewTask {
             wakeup,
         };
         let mut task = Self {
-            catalog: ViewCatalog::new(start.writer),
-            reader: start.reader,
-            on_contact: start.on_contact,
+            catalog: ViewCatalog::new(dependencies.writer),
+            reader: dependencies.reader,
+            on_contact: dependencies.on_contact,
             last_response_at: None,
             was_stale: false,
             views: HashMap::new(),
@@ -226,11 +226,11 @@ impl ViewTask {
             self.missing.remove(&request.key);
         }
         let view = self.views.get_mut(&request.key);
-        let known = view.and_then(|view| Some((view.presence?, view)));
+        let cached = view.and_then(|view| Some((view.presence?, view)));
         // A name that already has a view does not count against the fetch rate.
-        let is_first = known.is_none();
+        let is_first = cached.is_none();
         if !fresh {
-            if let Some((presence, view)) = known {
+            if let Some((presence, view)) = cached {
                 view.last_used = now;
                 return send_reply(request.reply, Ok(presence));
             }
@@ -300,8 +300,8 @@ impl ViewTask {
         });
     }
 
-    fn handle_report(&mut self, reports: ReadReport) {
-        match reports {
+    fn handle_report(&mut self, report: ReadReport) {
+        match report {
             ReadReport::Fetched {
                 key: view_key,
                 fresh,
@@ -598,7 +598,7 @@ impl ViewTask {
         self.refresh_last_used(now);
         // A reachable server would have answered a heartbeat within this time.
         let recent = self.config.timing.heartbeat_interval + self.config.timing.timeout;
-        if self.last_response_at.is_none_or(|at| now - at > recent) {
+        if self.last_response_at.is_none_or(|time| now - time > recent) {
             return;
         }
         let config = &self.config;

@@ -18,9 +18,9 @@ impl WatchTiming {
         if views <= self.max_blocking_queries {
             return self.wait;
         }
-        let share = u32::try_from(self.max_blocking_queries).unwrap_or(u32::MAX);
+        let permits = u32::try_from(self.max_blocking_queries).unwrap_or(u32::MAX);
         let views = u32::try_from(views).unwrap_or(u32::MAX);
-        self.wait.min(self.round_time * share / views.max(1))
+        self.wait.min(self.round_time * permits / views.max(1))
     }
 
     /// Returns the exponential backoff after consecutive `failures`, with jitter.

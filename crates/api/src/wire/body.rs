@@ -124,7 +124,7 @@ impl NodeService<'_> {
 
 from_field! {
     Raw<'_> => |field| raw(field, &field.node.to_json()),
-    RawStruct<'_> => |field| field.get().and_then(part),
+    RawStruct<'_> => |field| field.get().and_then(non_zero_struct),
     Blob<'_> => |field| field.parse("base64", |text| {
         let bytes = data_encoding::BASE64_MIME.decode(text.as_bytes());
         bytes.map(|it| Self(it.into())).map_err(|error| format!("not base64: {error}"))
@@ -249,7 +249,7 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
     fields.skip(&IGNORED_FIELDS);
     fields.skip(&IGNORED_DEFINITION_FIELDS);
-    let time = |it: &mut Field<'_>| {
+    let parse_duration = |it: &mut Field<'_>| {
         it.non_empty()?
             .get::<Duration>()?
             .as_nanos()
@@ -259,9 +259,10 @@ fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
     let header = fields.get_with("Header", headers);
     HealthCheckDefinition {
         header: (!header.is_empty()).then(|| header.into()),
-        interval: fields.get_with("Interval", time),
-        timeout: fields.get_with("Timeout", time),
-        deregister_critical_service_after: fields.get_with("DeregisterCriticalServiceAfter", time),
+        interval: fields.get_with("Interval", parse_duration),
+        timeout: fields.get_with("Timeout", parse_duration),
+        deregister_critical_service_after: fields
+            .get_with("DeregisterCriticalServiceAfter", parse_duration),
         http: fields.get("HTTP"),
         method: fields.get("Method"),
         tls_skip_verify: fields.get("TLSSkipVerify"),
@@ -286,12 +287,12 @@ fn proxy(fields: &mut Fields<'_>) -> Proxy<'static> {
         expose: fields.get("Expose"),
         mesh_gateway: fields.get("MeshGateway"),
         transparent: fields.get_with("TransparentProxy", |field| {
-            let known = field.object(|fields| {
+            let known_fields = field.object(|fields| {
                 let names = ["DialedDirectly", "OutboundListenerPort"].into_iter();
                 let pairs = names.filter_map(|it| Some((it, fields.take(it)?.node.to_json())));
                 pairs.collect()
             })?;
-            raw(field, &known).and_then(part)
+            raw(field, &known_fields).and_then(non_zero_struct)
         }),
     }
 }
@@ -308,7 +309,7 @@ fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
     Some(Raw(bytes.into()))
 }
 
-fn part(raw: Raw<'_>) -> Option<RawStruct<'_>> {
+fn non_zero_struct(raw: Raw<'_>) -> Option<RawStruct<'_>> {
     (is_zero_value(&mut Reader::new(&raw.0)) == Ok(false)).then_some(RawStruct(raw))
 }
 

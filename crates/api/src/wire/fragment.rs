@@ -38,7 +38,7 @@ impl ResponseRows {
         }
     }
 
-    fn read(self, reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    fn read(self, reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
         // `NodeServices` holds a single map instead of a list.
         let count = if self == Self::NodeServices {
             1
@@ -46,11 +46,11 @@ impl ResponseRows {
             reader.array()?
         };
         (0..count).try_for_each(|_| match self {
-            Self::Nodes => put_node(Node::read(reader)?, into).map(drop),
-            Self::NodeServices => read_node(reader, into),
-            Self::Checks => put_check(HealthCheck::read(reader)?, into),
-            Self::Health => put_health(CheckServiceNode::read(reader)?, into),
-            Self::Dump => put_dump(NodeInfo::read(reader)?, into),
+            Self::Nodes => put_node(Node::read(reader)?, fragment).map(drop),
+            Self::NodeServices => read_node(reader, fragment),
+            Self::Checks => put_check(HealthCheck::read(reader)?, fragment),
+            Self::Health => put_health(CheckServiceNode::read(reader)?, fragment),
+            Self::Dump => put_dump(NodeInfo::read(reader)?, fragment),
         })
     }
 }
@@ -63,14 +63,14 @@ impl ResponseRows {
 pub(crate) fn read_response<'a>(
     bytes: &'a [u8],
     rows: ResponseRows,
-    into: &mut Fragment,
+    fragment: &mut Fragment,
 ) -> Result<QueryMeta<'a>, DecodeError> {
     let mut reader = response_reader(bytes);
     let mut meta = QueryMeta::default();
     for _ in 0..reader.map()? {
         let key = reader.bytes()?;
         if key == rows.field().as_bytes() {
-            let read = rows.read(&mut reader, into);
+            let read = rows.read(&mut reader, fragment);
             read.map_err(|error| error.at(rows.field()))?;
         } else if !meta.decode_field(key, &mut reader)? {
             reader.skip()?;
@@ -80,7 +80,7 @@ pub(crate) fn read_response<'a>(
 }
 
 /// Decodes a node and its services by ID. The services may precede the node.
-fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+fn read_node(reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
     let mut node = None;
     let mut services = None;
     for _ in 0..reader.map()? {
@@ -94,69 +94,72 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
             _ => reader.skip()?,
         }
     }
-    let node = node.map(|node| put_node(node, into)).transpose()?.flatten();
+    let node = node
+        .map(|node| put_node(node, fragment))
+        .transpose()?
+        .flatten();
     let (Some(node), Some(mut services)) = (node, services) else {
         return Ok(());
     };
     for _ in 0..services.map()? {
         // Skip the key: the row repeats the service ID.
         services.bytes()?;
-        put_service(&node, NodeService::read(&mut services)?, into)?;
+        put_service(&node, NodeService::read(&mut services)?, fragment)?;
     }
     Ok(())
 }
 
-fn put_node(row: Node<'_>, into: &mut Fragment) -> Result<Option<NodeName>, DecodeError> {
-    let stamps = stamps(row.create_index, row.modify_index);
+fn put_node(row: Node<'_>, fragment: &mut Fragment) -> Result<Option<NodeName>, DecodeError> {
+    let indexes = row_indexes(row.create_index, row.modify_index);
     // Skip an invalid row rather than fail, so that it cannot hide all the others.
     let Ok(node) = row.into_model() else {
         return Ok(None);
     };
     let name = node.name.clone();
-    into.put_node(node, stamps)?;
+    fragment.put_node(node, indexes)?;
     Ok(Some(name))
 }
 
 fn put_service(
     node: &NodeName,
     row: NodeService<'_>,
-    into: &mut Fragment,
+    fragment: &mut Fragment,
 ) -> Result<(), DecodeError> {
-    let stamps = stamps(row.create_index, row.modify_index);
+    let indexes = row_indexes(row.create_index, row.modify_index);
     if let Ok(service) = row.into_model() {
-        into.put_instance(node, service, stamps)?;
+        fragment.put_instance(node, service, indexes)?;
     }
     Ok(())
 }
 
-fn put_check(mut row: HealthCheck<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-    let stamps = stamps(row.create_index, row.modify_index);
+fn put_check(mut row: HealthCheck<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
+    let indexes = row_indexes(row.create_index, row.modify_index);
     let (name, tags) = (row.service_name.parse(), tags(row.service_tags.take()));
     let owner = name.ok().map(|name| CheckOwner { name, tags });
     if let (Ok(node), Ok(check)) = (row.node.parse(), row.into_model()) {
-        into.put_check(&node, check, owner, stamps)?;
+        fragment.put_check(&node, check, owner, indexes)?;
     }
     Ok(())
 }
 
-fn put_health(row: CheckServiceNode<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-    let node = row.node.map(|node| put_node(node, into)).transpose()?;
+fn put_health(row: CheckServiceNode<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
+    let node = row.node.map(|node| put_node(node, fragment)).transpose()?;
     let Some(node) = node.flatten() else {
         return Ok(());
     };
     if row.unreachable {
-        into.mark_unreachable(&node);
+        fragment.mark_unreachable(&node);
     }
     if let Some(service) = row.service {
-        put_service(&node, service, into)?;
+        put_service(&node, service, fragment)?;
     }
     for check in row.checks.into_iter().flatten() {
-        put_check(check, into)?;
+        put_check(check, fragment)?;
     }
     Ok(())
 }
 
-fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+fn put_dump(row: NodeInfo<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
     // A dump row has no indexes for the node.
     let node = Node {
         id: row.id,
@@ -166,17 +169,17 @@ fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
         meta: row.meta,
         ..Node::default()
     };
-    let Some(node) = put_node(node, into)? else {
+    let Some(node) = put_node(node, fragment)? else {
         return Ok(());
     };
     for service in row.services.into_iter().flatten() {
-        put_service(&node, service, into)?;
+        put_service(&node, service, fragment)?;
     }
     let mut checks = row.checks.into_iter().flatten();
-    checks.try_for_each(|check| put_check(check, into))
+    checks.try_for_each(|check| put_check(check, fragment))
 }
 
-fn stamps(create: u64, modify: u64) -> RowIndexes {
+fn row_indexes(create: u64, modify: u64) -> RowIndexes {
     let (create, modify) = (Index(create), Index(modify));
     RowIndexes { create, modify }
 }

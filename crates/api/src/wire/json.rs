@@ -78,7 +78,7 @@ pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<Pr
 /// Serializes a mesh proxy only if at least one of its fields is set.
 pub(crate) fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
     // `proxy(&())` is the form of a proxy with no field set.
-    proxy(fields).filter(|shown| Some(shown) != proxy(&()).as_ref())
+    proxy(fields).filter(|serialized| Some(serialized) != proxy(&()).as_ref())
 }
 
 /// A mesh proxy in JSON. Clients expect `MeshGateway` and `Expose` in every service.

@@ -96,9 +96,9 @@ impl NodeService<'_> {
             socket_path: self.socket_path,
             tags: has_empty_tags.then(Vec::new),
         };
-        let tagged = pairs(self.tagged_addresses).map(|(label, at)| {
-            let address = Address::from_text(&at.address);
-            let port = at.port.try_into().unwrap_or(0);
+        let tagged = pairs(self.tagged_addresses).map(|(label, tagged_address)| {
+            let address = Address::from_text(&tagged_address.address);
+            let port = tagged_address.port.try_into().unwrap_or(0);
             (label.into(), TaggedAddress { address, port })
         });
         let tagged: TaggedAddresses = tagged.collect();

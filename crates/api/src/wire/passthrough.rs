@@ -40,8 +40,9 @@ record! {
 pub(super) trait PassthroughRecord<'a>: Decode<'a> + Encode + Default + PartialEq {
     /// Decodes a stored record. Corrupt bytes yield the default, and the agent then re-registers
     /// the entry.
-    fn from_stored(rest: Option<&'a PassthroughFields>) -> Self {
-        rest.and_then(|rest| decode(rest.as_bytes()).ok())
+    fn from_stored(stored: Option<&'a PassthroughFields>) -> Self {
+        stored
+            .and_then(|stored| decode(stored.as_bytes()).ok())
             .unwrap_or_default()
     }
 

@@ -173,14 +173,14 @@ pub const fn rank(keys: &[&str], key: &str) -> usize {
     }
 }
 
-const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
-    while let ([a, one_rest @ ..], [b, other_rest @ ..]) = (one, other) {
+const fn is_before(mut left: &[u8], mut right: &[u8]) -> bool {
+    while let ([a, left_rest @ ..], [b, right_rest @ ..]) = (left, right) {
         if *a != *b {
             return *a < *b;
         }
-        (one, other) = (one_rest, other_rest);
+        (left, right) = (left_rest, right_rest);
     }
-    one.is_empty() && !other.is_empty()
+    left.is_empty() && !right.is_empty()
 }
 
 /// Encodes a key at compile time, so that writing it is a single fixed-size copy.

@@ -260,10 +260,10 @@ impl From<herald_types::Weights> for Weights {
 
 fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
     let pairs = service.tagged_addresses.iter().flat_map(|all| all.iter());
-    let pairs = pairs.map(|(name, at)| {
+    let pairs = pairs.map(|(name, tagged)| {
         let address = ServiceAddress {
-            address: at.address.to_string().into(),
-            port: at.port.into(),
+            address: tagged.address.to_string().into(),
+            port: tagged.port.into(),
         };
         ((&**name).into(), address)
     });

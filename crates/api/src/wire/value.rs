@@ -65,14 +65,14 @@ pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, D
         // Without a budget this is a request, in which each list is limited separately.
         None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries { count }),
         None => {}
-        Some(left) => {
+        Some(remaining) => {
             // A record weighs as much as a fragment entry, and a string as much as one of its tags.
             let weight = if size_of::<T>() > size_of::<String>() {
                 ENTRY_WEIGHT
             } else {
                 1
             };
-            *left = left
+            *remaining = remaining
                 .checked_sub(count.saturating_mul(weight))
                 .ok_or(FragmentError)?;
         }

@@ -48,14 +48,14 @@ impl InheritedSockets {
     /// Takes the sockets passed to this process, and unsets `LISTEN_FDS` and `LISTEN_PID` so that
     /// child processes do not claim them. Must be called before the first thread starts.
     pub fn from_environment() -> Self {
-        let mut found = ListenFd::from_env();
+        let mut listen_fds = ListenFd::from_env();
         let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
         let names = names.split(':').map(str::to_owned);
         // `LISTEN_FDNAMES` is optional, so pad it with empty names to keep every socket.
-        let sockets = (0..found.len()).zip(names.chain(std::iter::repeat_with(String::new)));
+        let sockets = (0..listen_fds.len()).zip(names.chain(std::iter::repeat_with(String::new)));
         let sockets = sockets.map(|(index, name)| InheritedSocket {
             name,
-            socket: take_socket(&mut found, index),
+            socket: take_socket(&mut listen_fds, index),
         });
         Self {
             inherited: Arc::new(Mutex::new(sockets.collect())),
@@ -67,22 +67,23 @@ impl InheritedSockets {
     /// UDP address.
     pub fn retain_configured(
         &mut self,
-        datagrams: &[SocketAddr],
-        listeners: &[SocketAddr],
+        udp_addresses: &[SocketAddr],
+        tcp_addresses: &[SocketAddr],
         workers: usize,
     ) {
         // Stored sockets fit only the layout they were bound for, so their name encodes it. An
         // ephemeral port differs at each start.
-        let layout = crc32c::crc32c(format!("{datagrams:?} {listeners:?} {workers}").as_bytes());
-        let has_fixed_ports = listeners.iter().all(|address| address.port() != 0);
+        let layout =
+            crc32c::crc32c(format!("{udp_addresses:?} {tcp_addresses:?} {workers}").as_bytes());
+        let has_fixed_ports = tcp_addresses.iter().all(|address| address.port() != 0);
         self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout:08x}"));
         // Release these first: systemd's copies would keep the ports bound.
         self.release_outdated();
 
         self.lock().retain(|inherited| {
             let is_wanted = match &inherited.socket {
-                Socket::Udp(address, _) => datagrams.contains(address),
-                Socket::Tcp(address, _) => listeners.contains(address),
+                Socket::Udp(address, _) => udp_addresses.contains(address),
+                Socket::Tcp(address, _) => tcp_addresses.contains(address),
                 Socket::Other => false,
             };
             if !is_wanted {
@@ -152,19 +153,19 @@ impl InheritedSockets {
 }
 
 /// Takes the descriptor at `index`. Closes it unless it is a bound UDP or TCP socket.
-fn take_socket(found: &mut ListenFd, index: usize) -> Socket {
+fn take_socket(listen_fds: &mut ListenFd, index: usize) -> Socket {
     // A failed attempt leaves the descriptor in place, so each type can be tried in turn.
-    if let Ok(Some(socket)) = found.take_udp_socket(index)
+    if let Ok(Some(socket)) = listen_fds.take_udp_socket(index)
         && let Ok(address) = socket.local_addr()
     {
         return Socket::Udp(address, socket);
     }
-    if let Ok(Some(listener)) = found.take_tcp_listener(index)
+    if let Ok(Some(listener)) = listen_fds.take_tcp_listener(index)
         && let Ok(address) = listener.local_addr()
     {
         return Socket::Tcp(address, listener);
     }
-    if let Ok(Some(descriptor)) = found.take_raw_fd(index) {
+    if let Ok(Some(descriptor)) = listen_fds.take_raw_fd(index) {
         // This fails only if the descriptor is already closed.
         let _ = nix::unistd::close(descriptor);
     }

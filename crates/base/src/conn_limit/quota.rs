@@ -122,8 +122,8 @@ impl Quota {
 }
 
 async fn acquire_one(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    let one = Arc::clone(semaphore).acquire_owned().await;
-    one.expect("the semaphore is never closed")
+    let permit = Arc::clone(semaphore).acquire_owned().await;
+    permit.expect("the semaphore is never closed")
 }
 
 impl Reservation {

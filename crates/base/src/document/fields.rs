@@ -338,17 +338,17 @@ impl Fields<'_> {
         for entry in self.remaining.extract_if(.., is_named) {
             // In a file, two spellings of one key are an error rather than a silent override.
             if let Some(first) = found.as_ref().filter(|_| is_file) {
-                let twice = format!("is given twice, first as {:?}", first.key);
+                let message = format!("is given twice, first as {:?}", first.key);
                 let path = join_path(&self.path, &entry.key);
-                report.record(|| Problem::at(entry.location, twice).with_parent(&path));
+                report.record(|| Problem::at(entry.location, message).with_parent(&path));
             } else if is_file || entry.node.value != Value::Null {
                 found = Some(entry);
             }
         }
         let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
         // Errors quote a file's own spelling, but the canonical name for a body.
-        let step = PathSegment::Key(if is_file { key.into() } else { name.into() });
-        Some(report.field(&self.path, step, node))
+        let segment = PathSegment::Key(if is_file { key.into() } else { name.into() });
+        Some(report.field(&self.path, segment, node))
     }
 
     /// Discards fields that are known but have no effect, whatever their values.

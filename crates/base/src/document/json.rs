@@ -27,7 +27,7 @@ pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
 /// The text does not start with valid JSON, or has more than `max_values` values.
 pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
     let parser = Parser {
-        values_max: max_values,
+        max_values: max_values,
         ..Parser::default()
     };
     let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));
@@ -50,7 +50,7 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
     let parser = Parser {
         source: Some(source.into()),
         line: Cell::new(1),
-        values_max: usize::MAX,
+        max_values: usize::MAX,
         ..Parser::default()
     };
     let lines = (1..).zip(text.split_inclusive('\n'));
@@ -91,7 +91,7 @@ struct Parser {
     keys: RefCell<Vec<String>>,
     depth: Cell<usize>,
     value_count: Cell<usize>,
-    values_max: usize,
+    max_values: usize,
 }
 
 impl Parser {
@@ -126,8 +126,8 @@ impl<'de> DeserializeSeed<'de> for &Parser {
     type Value = Node;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
-        if self.value_count.replace(self.value_count.get() + 1) == self.values_max {
-            let limit = format!("more than {} values in one body", self.values_max);
+        if self.value_count.replace(self.value_count.get() + 1) == self.max_values {
+            let limit = format!("more than {} values in one body", self.max_values);
             return Err(D::Error::custom(limit));
         }
         deserializer.deserialize_any(self)

@@ -190,7 +190,7 @@ pub struct Key<T> {
     /// Adds the value to the configuration that is shown.
     pub show: Presenter<T>,
     #[cfg(any(test, feature = "test-support"))]
-    describe_part: fn(&T) -> Vec<Description>,
+    describe_nested: fn(&T) -> Vec<Description>,
 }
 
 impl<T: 'static> Key<T> {
@@ -249,7 +249,7 @@ impl<T: 'static> Key<T> {
     {
         // A field without a name is either derived or a nested struct.
         if self.names.is_empty() {
-            return (self.describe_part)(value);
+            return (self.describe_nested)(value);
         }
         vec![Description {
             names: self.names,
@@ -260,8 +260,8 @@ impl<T: 'static> Key<T> {
     }
 }
 
-fn setter<T: 'static>(given: Option<T>) -> Setter<T> {
-    Box::new(|field| given.into_iter().for_each(|value| *field = value))
+fn setter<T: 'static>(configured: Option<T>) -> Setter<T> {
+    Box::new(|field| configured.into_iter().for_each(|value| *field = value))
 }
 
 /// Declares a field that is derived from other keys, so that it can be shown or reloaded.
@@ -273,7 +273,7 @@ pub fn derived<T: 'static>() -> Key<T> {
         reload: |_, _| {},
         show: Box::new(|_, _| {}),
         #[cfg(any(test, feature = "test-support"))]
-        describe_part: |_| Vec::new(),
+        describe_nested: |_| Vec::new(),
     }
 }
 
@@ -284,7 +284,7 @@ pub fn nested<T: Keys>() -> Key<T> {
         reload: T::reload,
         show: Box::new(T::show),
         #[cfg(any(test, feature = "test-support"))]
-        describe_part: T::describe,
+        describe_nested: T::describe,
         ..derived()
     }
 }
@@ -311,10 +311,10 @@ pub fn integer<T: TryFrom<i64> + DeserializeOwned + 'static>(
 pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
     Key::new(name, move |source| {
         let mut field = source.take(name)?;
-        let span = field.get()?;
-        let [found, min, max] = [span, *range.start(), *range.end()].map(duration::format);
+        let value = field.get()?;
+        let [found, min, max] = [value, *range.start(), *range.end()].map(duration::format);
         let allowed = match *range.end() {
-            _ if range.contains(&span) => return Some(span),
+            _ if range.contains(&value) => return Some(value),
             Duration::MAX => format!("at least {min}"),
             _ => format!("from {min} to {max}"),
         };
@@ -349,18 +349,18 @@ pub fn as_tcp_url(address: &SocketAddr) -> Json {
 impl<T: Keys> Keys for Option<T> {
     fn read(source: &mut Source<'_, '_>) -> Setter<Self> {
         let set = T::read(source);
-        Box::new(|part| part.as_mut().map_or((), set))
+        Box::new(|settings| settings.as_mut().map_or((), set))
     }
 
     fn reload(&mut self, new: &Self) {
-        if let (Some(part), Some(new)) = (self, new) {
-            part.reload(new);
+        if let (Some(settings), Some(new)) = (self, new) {
+            settings.reload(new);
         }
     }
 
     fn show(&self, shown: &mut Json) {
-        if let Some(part) = self {
-            part.show(shown);
+        if let Some(settings) = self {
+            settings.show(shown);
         }
     }
 

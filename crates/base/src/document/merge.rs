@@ -81,8 +81,8 @@ impl Node {
 
     /// Creates a problem about `key`, with its source location if the key is present.
     pub fn problem(&self, key: &str, message: &str) -> Problem {
-        let place = self.find(key).map(|node| node.location.clone());
-        Problem::at(place.unwrap_or_default(), message).with_parent(key)
+        let location = self.find(key).map(|node| node.location.clone());
+        Problem::at(location.unwrap_or_default(), message).with_parent(key)
     }
 
     /// Wraps a lone object in a single-element list.
@@ -136,8 +136,8 @@ impl Node {
                 .flat_map(|entry| {
                     let own = entry.replaces.as_ref();
                     let own = own.map(|first| duplicate_key(entry.location.clone(), first));
-                    let below = entry.node.duplicate_key_warnings();
-                    let all = own.into_iter().chain(below);
+                    let nested = entry.node.duplicate_key_warnings();
+                    let all = own.into_iter().chain(nested);
                     all.map(|problem| problem.with_parent(&entry.key))
                 })
                 .collect(),
@@ -182,7 +182,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
         entries.push(other);
         return;
     };
-    let below = FREE_FORM_OBJECTS
+    let nested = FREE_FORM_OBJECTS
         .iter()
         .any(|key| key.eq_ignore_ascii_case(&other.key));
     // Wrap both sides in lists, so that two `service` objects are concatenated instead of merged.
@@ -190,7 +190,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
         entry.node.wrap_in_list();
         other.node.wrap_in_list();
     }
-    entry.node.merge_keyed(other.node, below);
+    entry.node.merge_keyed(other.node, nested);
     entry.location = other.location;
 }
 
@@ -208,11 +208,11 @@ pub fn normalize_number(number: Number) -> Number {
     digits.map_or(number, |digits: i64| digits.into())
 }
 
-fn duplicate_key(place: SourceLocation, first: &SourceLocation) -> Problem {
+fn duplicate_key(location: SourceLocation, first: &SourceLocation) -> Problem {
     let first = first.line().map(|line| format!(", first in line {line}"));
     let first = first.unwrap_or_default();
     Problem::at(
-        place,
+        location,
         format!("is given twice{first}: the last value is used"),
     )
 }

@@ -25,14 +25,14 @@ pub fn assert_file(name: &str, text: &str) {
 /// Asserts that each generated section of a page is up to date, and returns the page.
 ///
 /// A section lies between `<!-- generated: NAME -->` and `<!-- end -->`. The rest is handwritten.
-pub fn assert_sections(name: &str, parts: &[(&str, String)]) -> String {
+pub fn assert_sections(name: &str, sections: &[(&str, String)]) -> String {
     let mut page = fs::read_to_string(path(name)).unwrap();
-    for (part, text) in parts {
-        let mark = format!("<!-- generated: {part} -->\n");
+    for (section, text) in sections {
+        let marker = format!("<!-- generated: {section} -->\n");
         let start = page
-            .find(&mark)
+            .find(&marker)
             .expect("the page has the section's start marker")
-            + mark.len();
+            + marker.len();
         let length = page[start..]
             .find("<!-- end -->")
             .expect("the section has an end marker");
@@ -44,14 +44,14 @@ pub fn assert_sections(name: &str, parts: &[(&str, String)]) -> String {
 
 /// Formats a Markdown table.
 pub fn table<const N: usize>(
-    heads: [&str; N],
+    headers: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
     let line = |cells: [String; N]| {
         let cells = cells.map(|cell| cell.split_whitespace().join(" ").replace('|', "\\|"));
         format!("| {} |\n", cells.join(" | "))
     };
-    let head = [heads, ["---"; N]].map(|cells| cells.map(str::to_owned));
+    let head = [headers, ["---"; N]].map(|cells| cells.map(str::to_owned));
     head.into_iter().chain(rows).map(line).collect()
 }
 

@@ -124,15 +124,15 @@ pub fn quote_truncated(text: &str) -> String {
 /// Returns at most 64 characters of `text` with control characters escaped, for error messages.
 pub fn escape_truncated(text: &str) -> String {
     let mut characters = text.chars();
-    let mut shown: String = characters
+    let mut escaped: String = characters
         .by_ref()
         .take(64)
         .flat_map(char::escape_debug)
         .collect();
     if characters.next().is_some() {
-        shown.push('…');
+        escaped.push('…');
     }
-    shown
+    escaped
 }
 
 #[cfg(test)]

@@ -136,8 +136,8 @@ fn durations_are_strings_or_nanoseconds() {
 #[test]
 fn strict_body_ignores_underscores_in_keys() {
     let text = r#"{"script_args":["a",null]}"#;
-    let script = |unknown| {
-        read(text, unknown, |fields| {
+    let script = |dialect| {
+        read(text, dialect, |fields| {
             fields.get::<Option<Vec<String>>>("ScriptArgs")
         })
     };

@@ -26,10 +26,10 @@ impl Field<'_> {
     /// expected type.
     pub fn parse<T, E: Display>(
         &mut self,
-        wanted: &str,
+        expected: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        let text = self.string(wanted)?;
+        let text = self.string(expected)?;
         self.ok_or_reject(parse(&text))
     }
 
@@ -64,13 +64,13 @@ impl Field<'_> {
         self.ok_or_reject(serde_json::from_value(self.node.to_json()))
     }
 
-    fn string(&mut self, wanted: &str) -> Option<String> {
+    fn string(&mut self, expected: &str) -> Option<String> {
         let is_file = self.dialect() == Dialect::File;
         match self.scalar() {
             Value::Text(text) => Some(mem::take(text)),
             // As in Go's JSON decoder, `null` reads as the zero value.
             Value::Null if !is_file => Some(String::new()),
-            _ => self.reject_type(wanted, "a string"),
+            _ => self.reject_type(expected, "a string"),
         }
     }
 
@@ -116,8 +116,8 @@ pub fn parse_domain(text: &str) -> Result<String, String> {
 
 /// Reads a list of name servers and removes duplicates. The default port is 53.
 pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
-    let wanted = "an IP address with an optional port as a string";
-    let all = field.list(|it| it.parse(wanted, |text| parse_name_server(text, 53)))?;
+    let expected = "an IP address with an optional port as a string";
+    let all = field.list(|it| it.parse(expected, |text| parse_name_server(text, 53)))?;
     Some(all.into_iter().unique().collect())
 }
 
@@ -229,7 +229,7 @@ impl FromField for Duration {
             _ => return field.reject_type("a duration such as \"10s\"", IN_BODY),
         };
         match field.ok_or_reject(duration::parse(&text))? {
-            SignedDuration::NonNegative(span) => Some(span),
+            SignedDuration::NonNegative(value) => Some(value),
             SignedDuration::Negative(_) if is_file => {
                 field.reject(format!("duration {text:?} is negative"))
             }

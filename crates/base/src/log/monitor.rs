@@ -167,9 +167,10 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let own = Arc::clone(&self.queue);
-        self.monitor
-            .update_listeners(|listeners| listeners.retain(|queue| !Arc::ptr_eq(queue, &own)));
+        let this_queue = Arc::clone(&self.queue);
+        self.monitor.update_listeners(|listeners| {
+            listeners.retain(|queue| !Arc::ptr_eq(queue, &this_queue))
+        });
     }
 }
 

@@ -147,16 +147,16 @@ fn read_certificates(
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let to_error = |error| read_error(kind, path, error);
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
         .map_err(to_error)?
         .collect();
-    let found = found.map_err(to_error)?;
+    let certificates = certificates.map_err(to_error)?;
     // A file without PEM sections parses without an error, so check for that here.
-    if found.is_empty() {
+    if certificates.is_empty() {
         let path = path.to_owned();
         return Err(CredentialsError::Empty { kind, path });
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 fn read_error(kind: &'static str, path: &Path, error: impl Display) -> CredentialsError {

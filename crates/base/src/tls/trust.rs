@@ -31,7 +31,7 @@ impl Trust {
     pub fn client_config(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
-        let nameless = |authorities| {
+        let any_name = |authorities| {
             Arc::new(AnyNameVerifier {
                 authorities,
                 algorithms,
@@ -41,8 +41,8 @@ impl Trust {
             Self::Named(roots) => {
                 WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?
             }
-            Self::AnyName(roots) => nameless(Some(roots)),
-            Self::AnyCertificate => nameless(None),
+            Self::AnyName(roots) => any_name(Some(roots)),
+            Self::AnyCertificate => any_name(None),
         };
         // rustls calls every custom verifier dangerous, even its own WebPKI verifier.
         let builder = ClientConfig::builder_with_provider(provider)

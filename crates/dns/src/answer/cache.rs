@@ -142,17 +142,17 @@ impl<V> SlotCache<V> {
 
 /// A keyed hash of short names: multiply and fold, eight bytes at a time.
 fn hash(seed: u64, key: &[u8]) -> u64 {
-    let mix = |state: u64, word: u64| {
-        let product = u128::from(state ^ word) * 0x9e37_79b9_7f4a_7c15_u128;
+    let mix = |state: u64, chunk: u64| {
+        let product = u128::from(state ^ chunk) * 0x9e37_79b9_7f4a_7c15_u128;
         let (high, low) = (product >> 64, product & u128::from(u64::MAX));
         u64::try_from(high).unwrap_or(0) ^ u64::try_from(low).unwrap_or(0)
     };
-    let (words, rest) = key.as_chunks();
+    let (chunks, rest) = key.as_chunks();
     // Mixing in the length separates keys that differ only in zero bytes.
     let mut state = seed ^ u64::try_from(key.len()).unwrap_or(0);
-    for word in words {
-        state = mix(state, u64::from_le_bytes(*word));
+    for chunk in chunks {
+        state = mix(state, u64::from_le_bytes(*chunk));
     }
-    let append = |word: u64, byte: &u8| word << 8 | u64::from(*byte);
+    let append = |chunk: u64, byte: &u8| chunk << 8 | u64::from(*byte);
     mix(state, rest.iter().fold(0, append))
 }

@@ -337,8 +337,8 @@ impl Exchange<'_> {
             staleness => {
                 // A name that does not depend on the catalog keeps age zero, so it is never marked
                 // stale.
-                if let (Staleness::Usable(found), false) = (staleness, is_static) {
-                    age = found;
+                if let (Staleness::Usable(catalog_age), false) = (staleness, is_static) {
+                    age = catalog_age;
                 }
                 let mut message = self.message(buffer, zone);
                 message.reuse_question(self.name, zone_label);

@@ -75,13 +75,13 @@ fn log_partial_answer(
     coverage: Coverage,
     limit: AnswerLimit,
 ) {
-    let key = match (limit, client) {
+    let setting = match (limit, client) {
         (AnswerLimit::Addresses, _) => "dns_config.a_record_limit",
         (AnswerLimit::Answers, _) => "dns_config.udp_answer_limit",
         (AnswerLimit::MessageSize, ClientKind::Tcp) => "no message can be longer",
         (AnswerLimit::MessageSize, _) => "dns_config.enable_truncate",
     };
-    let line = format!("{client} see {coverage} of {service}: {key}");
+    let line = format!("{client} see {coverage} of {service}: {setting}");
     // Log from another thread: the log may be a full pipe, and a worker must never block.
     let write = move || tracing::info!("{line}");
     drop(

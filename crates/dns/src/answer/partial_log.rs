@@ -51,8 +51,8 @@ impl PartialAnswerLog {
             usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) % (TABLE_SIZE / WAYS) * WAYS;
         let slots = self.entries.get(start..start + WAYS).unwrap_or_default();
         let is_recent = |stored: u64| {
-            let at = stored & u64::from(u32::MAX);
-            at != 0 && now.saturating_sub(at) < LOG_INTERVAL.as_secs()
+            let logged_at = stored & u64::from(u32::MAX);
+            logged_at != 0 && now.saturating_sub(logged_at) < LOG_INTERVAL.as_secs()
         };
         let mut free = None;
         for slot in slots {
@@ -65,8 +65,9 @@ impl PartialAnswerLog {
         }
         // If another worker claims the entry first, this one does not log.
         free.is_some_and(|(slot, stored)| {
-            let taken = slot.compare_exchange(stored, entry, Ordering::Relaxed, Ordering::Relaxed);
-            taken.is_ok()
+            let claimed =
+                slot.compare_exchange(stored, entry, Ordering::Relaxed, Ordering::Relaxed);
+            claimed.is_ok()
         })
     }
 }

@@ -72,7 +72,7 @@ impl QueryName {
         zone_label: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        let (first, query_name) = match last_keyword(name, zone_label) {
+        let (datacenter_start, query_name) = match last_keyword(name, zone_label) {
             None => return without_keyword(name, zone_label, settings),
             Some((label @ 1.., Keyword::Address)) => {
                 return (
@@ -102,25 +102,25 @@ impl QueryName {
                 },
             ),
         };
-        query_name.with_datacenter(name, first, zone_label, settings)
+        query_name.with_datacenter(name, datacenter_start, zone_label, settings)
     }
 
-    /// Parses the labels between `first` and the zone: none, `<datacenter>` or `<datacenter>.dc`.
+    /// Parses the labels between `datacenter_start` and the zone: none, `<datacenter>` or `<datacenter>.dc`.
     #[inline]
     fn with_datacenter(
         self,
         name: &Name,
-        first: usize,
+        datacenter_start: usize,
         zone_label: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        match zone_label - first {
+        match zone_label - datacenter_start {
             0 => return (self, DatacenterMatch::Unspecified),
             1 => {}
-            2 if name.label(first + 1) == DATACENTER_LABEL => {}
+            2 if name.label(datacenter_start + 1) == DATACENTER_LABEL => {}
             _ => return (Self::Missing, DatacenterMatch::Unspecified),
         }
-        if name.label(first) == settings.datacenter.as_str().as_bytes() {
+        if name.label(datacenter_start) == settings.datacenter.as_str().as_bytes() {
             (self, DatacenterMatch::Local)
         } else {
             (self, DatacenterMatch::Remote)
@@ -165,8 +165,8 @@ impl QueryNameError {
                 Self::NoKeyword
             };
         };
-        let first = label + 1;
-        if first < zone_label && settings.repeats_zone(name, zone_label) {
+        let datacenter_start = label + 1;
+        if datacenter_start < zone_label && settings.repeats_zone(name, zone_label) {
             return Self::RepeatedZone;
         }
         match keyword {

@@ -119,7 +119,7 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
         query_name: QueryName,
-        named: Option<&Datacenter>,
+        named_datacenter: Option<&Datacenter>,
     ) -> Reply {
         let Some(results) = self.results else {
             return Reply::Slow;
@@ -127,7 +127,7 @@ impl Exchange<'_> {
         // A query that failed over has its instances in another datacenter than the named one.
         let answering = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
         let Some(datacenter) = answering
-            .or(named)
+            .or(named_datacenter)
             .filter(|it| **it != self.settings.datacenter)
         else {
             return self.answer_local(state, buffer, zone, query_name);
@@ -154,7 +154,7 @@ impl Exchange<'_> {
         (zone, query_name): (&Zone, QueryName),
         failover: &Failover,
     ) -> Reply {
-        let (mut is_unknown, mut has_stale) = (false, false);
+        let (mut has_unreachable, mut has_stale) = (false, false);
         let rounds = [false, true].into_iter();
         for (allows_stale, datacenter) in
             rounds.flat_map(|stale| failover.iter().map(move |it| (stale, it)))
@@ -186,11 +186,11 @@ impl Exchange<'_> {
                     return reply;
                 }
                 Attempt::Empty => {}
-                Attempt::Unreachable => is_unknown = true,
+                Attempt::Unreachable => has_unreachable = true,
             }
         }
         // An unreachable datacenter may have instances, so a negative answer could be wrong.
-        if is_unknown {
+        if has_unreachable {
             return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
         }
         // The negative answer relies on the remote views too, so it is stale if any of them was.

@@ -159,8 +159,8 @@ pub(super) fn describe(
 ) -> (Vec<ClientAnswer>, Records) {
     let decode = |reply: &Vec<u8>| Message::from_vec(reply).ok();
     let messages: Vec<_> = replies.iter().map(decode).collect();
-    let most = messages.iter().flatten().map(|it| it.answers.len()).max();
-    let possible = possible.or(most).unwrap_or(0);
+    let max_records = messages.iter().flatten().map(|it| it.answers.len()).max();
+    let possible = possible.or(max_records).unwrap_or(0);
     let answers = izip!(&CLIENTS, replies, &messages).map(|(client, reply, message)| {
         let Some(message) = message else {
             // The slow path sends SERVFAIL for a query that nothing answers.
@@ -214,8 +214,8 @@ fn describe_limit(
     } else {
         let size = match (client.transport, client.edns) {
             (Transport::Tcp, _) => usize::from(u16::MAX),
-            (Transport::Udp, accepted) => settings
-                .max_datagram_bytes(CLIENT_ADDRESS.ip(), accepted)
+            (Transport::Udp, edns_size) => settings
+                .max_datagram_bytes(CLIENT_ADDRESS.ip(), edns_size)
                 .into(),
         };
         format!("the message is limited to {size} bytes")

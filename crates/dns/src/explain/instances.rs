@@ -59,7 +59,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
     // An instance on an unreachable node is included only if there is no other.
     let has_reachable =
         eligible().any(|it| !it.unreachable && question.record(&it, has_addresses).is_ok());
-    let mut drawn: HashMap<Record, Candidate<'_>> = HashMap::new();
+    let mut first_by_record: HashMap<Record, Candidate<'_>> = HashMap::new();
     let mut instances = Instances {
         aliases: question.qtype != rtype::SRV && !has_addresses,
         ..Instances::default()
@@ -74,11 +74,11 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
             }
             let record = question.record(&view, has_addresses)?;
             // Answers contain each record once, so only its first instance counts as included.
-            if let Some(first) = drawn.get(&record) {
+            if let Some(first) = first_by_record.get(&record) {
                 return Err(format!("same record as {first}: {record}"));
             }
             let text = candidate.describe_included(&view, &record);
-            drawn.insert(record, candidate);
+            first_by_record.insert(record, candidate);
             Ok(text)
         });
         instances.registered += 1;
@@ -250,16 +250,16 @@ fn service_record(view: &InstanceView) -> Record {
 
 /// Lists the checks that have this status, node checks first.
 fn describe_checks(node: &NodeEntry, instance: &Instance, status: Status) -> String {
-    let bad = |entry: &&Arc<CheckEntry>| entry.check.status == status;
-    let text = |what: &str, entry: &CheckEntry| {
+    let has_status = |entry: &&Arc<CheckEntry>| entry.check.status == status;
+    let text = |scope: &str, entry: &CheckEntry| {
         let (id, index) = (&entry.check.id, entry.modify_index);
-        format!("{what}check {id} (as of index {index})")
+        format!("{scope}check {id} (as of index {index})")
     };
-    let of_node = node.node_checks().filter(bad);
-    let own = instance.checks.iter().filter(bad);
+    let of_node = node.node_checks().filter(has_status);
+    let of_instance = instance.checks.iter().filter(has_status);
     let mut all = of_node
         .map(|entry| text("node ", entry))
-        .chain(own.map(|entry| text("", entry)));
+        .chain(of_instance.map(|entry| text("", entry)));
     let mut named: Vec<String> = all.by_ref().take(MAX_CHECKS).collect();
     match all.count() {
         0 => {}
@@ -278,20 +278,22 @@ fn describe_maintenance(node: &NodeEntry, instance: &Instance) -> String {
         return "in maintenance".to_owned();
     };
     let of_node = check.id.as_str() == NODE_MAINTENANCE;
-    let who = if of_node { "node in" } else { "in" };
+    let prefix = if of_node { "node in" } else { "in" };
     match &*check.notes {
-        "" => format!("{who} maintenance"),
-        notes => format!("{who} maintenance: {notes}"),
+        "" => format!("{prefix} maintenance"),
+        notes => format!("{prefix} maintenance: {notes}"),
     }
 }
 
 fn describe_unencodable(node: &NodeEntry, instance: &Instance) -> String {
-    let own = &instance.service.address;
+    let of_instance = &instance.service.address;
     let of_node = &node.node.address;
-    match (own.host(), of_node.host()) {
+    match (of_instance.host(), of_node.host()) {
         (Some(host), _) => format!("address {host:?} is not a valid host name"),
         (None, Some(host)) => format!("address {host:?} of the node is not a valid host name"),
-        (None, None) if own.is_none() && of_node.is_none() => "there is no address".to_owned(),
+        (None, None) if of_instance.is_none() && of_node.is_none() => {
+            "there is no address".to_owned()
+        }
         (None, None) => format!(
             "node name {:?} is not a valid domain name",
             node.node.name.as_str()

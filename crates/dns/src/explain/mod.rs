@@ -168,9 +168,9 @@ impl Explainer {
         let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
         let mut rule = rule::find(&context, &mut worker_state, loaded, &name);
         rule::run_prepared_query(&mut rule, &settings, &self.slow_sources.upstream).await;
-        let instances = rule.service.as_ref().and_then(|named| {
+        let instances = rule.service.as_ref().and_then(|named_service| {
             let service_question = instances::ServiceQuestion {
-                service: named,
+                service: named_service,
                 settings: &settings,
                 qtype: question.qtype(),
                 type_name: question.record_type.to_string(),
@@ -197,8 +197,13 @@ impl Explainer {
             record_type: question.record_type.to_string(),
             rule: rule.keyword.to_owned(),
             meaning: rule.meaning,
-            service: rule.service.as_ref().map(|named| named.name.clone()),
-            tags: rule.service.map_or_else(Vec::new, |named| named.tags),
+            service: rule
+                .service
+                .as_ref()
+                .map(|named_service| named_service.name.clone()),
+            tags: rule
+                .service
+                .map_or_else(Vec::new, |named_service| named_service.tags),
             node: rule.node,
             index: state.applied().0,
             ttl,

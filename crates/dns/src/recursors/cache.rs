@@ -65,17 +65,17 @@ impl Cache {
         // An expired entry is not removed here; it is overwritten or evicted with its generation.
         let age = u32::try_from((clock::now() - entry.stored_at).as_secs()).ok();
         let age = age.filter(|age| *age < entry.ttl_seconds)?;
-        let mut found = Message::from_vec(&entry.response).ok()?;
+        let mut response = Message::from_vec(&entry.response).ok()?;
         let sections = [
-            &mut found.answers,
-            &mut found.authorities,
-            &mut found.additionals,
+            &mut response.answers,
+            &mut response.authorities,
+            &mut response.additionals,
         ];
         for record in sections.into_iter().flatten() {
             record.decrement_ttl(age);
         }
-        shuffle_addresses(&mut found.answers);
-        Some(found)
+        shuffle_addresses(&mut response.answers);
+        Some(response)
     }
 
     /// Caches a NOERROR or NXDOMAIN response if it is complete, small and has a TTL.
@@ -123,12 +123,12 @@ impl Generations {
 
 /// Returns whether a response has none of the requested records. A negative answer may still
 /// contain aliases.
-pub(super) fn is_negative(request: &Request, found: &Message) -> bool {
+pub(super) fn is_negative(request: &Request, response: &Message) -> bool {
     let has_records = match request.question.query_type {
-        RecordType::ANY => !found.answers.is_empty(),
-        query_type => has_type(&found.answers, query_type),
+        RecordType::ANY => !response.answers.is_empty(),
+        query_type => has_type(&response.answers, query_type),
     };
-    found.response_code == ResponseCode::NXDomain || !has_records
+    response.response_code == ResponseCode::NXDomain || !has_records
 }
 
 #[cfg(test)]
@@ -143,11 +143,11 @@ mod tests {
 
     fn store(cache: &Cache, name: &str) -> Request {
         let question = Query::query(name.parse().unwrap(), RecordType::A);
-        let mut found = Message::response(0, OpCode::Query);
+        let mut response = Message::response(0, OpCode::Query);
         let address = RData::A(A::new(192, 0, 2, 1));
-        found.add_answer(Record::from_rdata(question.name.clone(), 10, address));
+        response.add_answer(Record::from_rdata(question.name.clone(), 10, address));
         let request = Request::plain(question);
-        cache.insert(&request, &found);
+        cache.insert(&request, &response);
         request
     }
 

@@ -73,7 +73,7 @@ impl AliasResolver<'_> {
         let message = Message::from_vec(message).ok()?;
         let question = message.queries.first()?.clone();
         let (first, source, max_bytes) = if let Reply::Alias {
-            max_bytes: max_data,
+            max_bytes: alias_max_bytes,
             ..
         } = step
         {
@@ -81,10 +81,10 @@ impl AliasResolver<'_> {
                 ZoneMatch::Static => Source::StaticZone,
                 _ => Source::Catalog,
             };
-            (message, source, max_data)
+            (message, source, alias_max_bytes)
         } else {
-            let accepted = message.edns.as_ref().map(Edns::max_payload);
-            let max_bytes = self.received.max_answer_bytes(accepted, settings);
+            let edns_size = message.edns.as_ref().map(Edns::max_payload);
+            let max_bytes = self.received.max_answer_bytes(edns_size, settings);
             let found = self.query_recursors(&message).await;
             let first = response::for_query(&message, found, client, settings);
             let mut targets = first.answers.iter().filter_map(alias_target);
@@ -124,7 +124,7 @@ impl AliasResolver<'_> {
         let empty = || Message::response(0, OpCode::Query);
         loop {
             chain.has_catalog |= source == Source::Catalog;
-            let mut is_open = false;
+            let mut has_advanced = false;
             while let Some(target) = chain.advance(&found) {
                 // The chain loops, so return the aliases collected so far and nothing else.
                 if chain.aliases.iter().any(|alias| alias.name == target) {
@@ -137,9 +137,9 @@ impl AliasResolver<'_> {
                 if source == Source::Recursors && self.is_authoritative_for(&target) {
                     found = empty();
                 }
-                is_open = true;
+                has_advanced = true;
             }
-            if !is_open || chain.ends_in(&found) {
+            if !has_advanced || chain.ends_in(&found) {
                 // From a recursor only the SOA is retained, which a negative answer needs.
                 if source == Source::Recursors {
                     found

@@ -204,7 +204,7 @@ impl DnsMetrics {
         metrics: &Metrics,
     ) -> Arc<Self> {
         let register = |name, help| metrics.register(name, help, Counter::default());
-        let this = Arc::new(Self {
+        let dns_metrics = Arc::new(Self {
             workers: std::iter::repeat_with(MetricsRow::default)
                 .take(workers)
                 .collect(),
@@ -227,8 +227,8 @@ impl DnsMetrics {
             ),
             sockets,
         });
-        this.register_sums(metrics);
-        this
+        dns_metrics.register_sums(metrics);
+        dns_metrics
     }
 
     fn register_sums(self: &Arc<Self>, metrics: &Metrics) {
@@ -354,11 +354,11 @@ impl SumMetric {
         pick: fn(&MetricsRow) -> &[RowCounter; N],
     ) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
-            for kind in 0..N {
-                let count = |row: &MetricsRow| pick(row).get(kind).map_or(0, RowCounter::get);
+            for index in 0..N {
+                let count = |row: &MetricsRow| pick(row).get(index).map_or(0, RowCounter::get);
                 let value = self.counters.sum(transport, count);
                 if value > 0 {
-                    let labels = [("transport", transport.to_string()), (label, names(kind))];
+                    let labels = [("transport", transport.to_string()), (label, names(index))];
                     encoder
                         .encode_family(&labels)?
                         .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
@@ -374,8 +374,9 @@ impl SumMetric {
             let labels = [("transport", transport.to_string())];
             let total = |pick: &dyn Fn(&MetricsRow) -> u64| self.counters.sum(transport, pick);
             let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
-            let counts = (0..BUCKETS)
-                .map(|at| total(&|row| row.latency_buckets.get(at).map_or(0, RowCounter::get)));
+            let counts = (0..BUCKETS).map(|index| {
+                total(&|row| row.latency_buckets.get(index).map_or(0, RowCounter::get))
+            });
             // The encoder writes a bound of `f64::MAX` as `+Inf`.
             let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
             let seconds = total(&|row| row.nanoseconds.get()) as f64 / 1e9;
@@ -392,13 +393,13 @@ impl EncodeMetric for SumMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match self.kind {
             MetricKind::Questions => {
-                let name = |kind: usize| TYPES.get(kind).copied().unwrap_or_default().to_owned();
+                let name = |index: usize| TYPES.get(index).copied().unwrap_or_default().to_owned();
                 self.encode_labeled(encoder, "type", name, |row| &row.questions)
             }
             MetricKind::Answers => self.encode_labeled(
                 encoder,
                 "rcode",
-                |kind| kind.to_string(),
+                |index| index.to_string(),
                 |row| &row.answers,
             ),
             MetricKind::Sum(pick) => self.encode_sum(encoder, pick),

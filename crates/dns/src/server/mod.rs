@@ -99,13 +99,13 @@ pub fn start<H: Handler>(
     let dns_metrics = DnsMetrics::new(workers, udp_sockets, metrics);
     let handlers: HandlerFactory<H> = Arc::new(handlers);
     let handler_pool = Arc::new(HandlerPool::new(Arc::clone(&handlers)));
-    let memory = Arc::clone(&handler_pool);
+    let memory_source = Arc::clone(&handler_pool);
     let sources: SlowPathSources = sources.into();
     let freshness = Arc::clone(&sources.freshness);
     let slow_path = SlowPath::start(
         &config.slow,
         sources,
-        memory,
+        memory_source,
         Arc::clone(&dns_metrics),
         tasks,
     );

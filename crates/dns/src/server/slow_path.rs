@@ -412,8 +412,8 @@ fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) 
         *byte = value;
     }
     match buffer.get_mut(end..end + opt.len()) {
-        Some(permit) if edns => {
-            permit.copy_from_slice(&opt);
+        Some(space) if edns => {
+            space.copy_from_slice(&opt);
             end + opt.len()
         }
         _ => end,

@@ -815,7 +815,7 @@ mod slow_path {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn timed_out_or_rejected_query_gets_servfail() {
-        let late = SlowPathConfig {
+        let timing_out = SlowPathConfig {
             max_concurrent: 0,
             deadline: Duration::from_millis(20),
             ..SlowPathConfig::default()
@@ -825,7 +825,7 @@ mod slow_path {
             ..SlowPathConfig::default()
         };
         for (limits, metric) in [
-            (late, "dns_slow_path_timeouts"),
+            (timing_out, "dns_slow_path_timeouts"),
             (full, "dns_slow_path_rejected"),
         ] {
             let engine = start_engine(

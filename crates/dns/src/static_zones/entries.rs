@@ -115,9 +115,9 @@ fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
 /// Returns the length of the quoted word at the front of `text`, including both quotes.
 fn quoted_length(text: &str) -> Result<usize, &'static str> {
     let mut is_escaped = false;
-    for (at, byte) in text.bytes().enumerate().skip(1) {
+    for (index, byte) in text.bytes().enumerate().skip(1) {
         match (byte, is_escaped) {
-            (b'"', false) => return Ok(at + 1),
+            (b'"', false) => return Ok(index + 1),
             // hickory decodes these differently from RFC 1035 §5.1.
             (b'0'..=b'9', true) => return Err("an escape of the form \\DDD is not supported"),
             _ => is_escaped = byte == b'\\' && !is_escaped,

@@ -141,15 +141,15 @@ impl StaticZones {
         }
         let is_alias = response::has_type(&found.answers, RecordType::CNAME);
         let answer = response::for_query(&parsed, found, client, settings);
-        let accepted = parsed.edns.as_ref().map(Edns::max_payload);
-        let max_bytes = received.max_answer_bytes(accepted, settings);
+        let edns_size = parsed.edns.as_ref().map(Edns::max_payload);
+        let max_bytes = received.max_answer_bytes(edns_size, settings);
         if is_alias && response::follows_aliases(question.query_type) {
             // Encode without a size limit; the alias resolver applies it to the finished answer.
             let bytes = answer.to_vec().ok()?;
             let step = Reply::Alias {
                 length: bytes.len().try_into().ok()?,
                 max_bytes,
-                has_edns: accepted.is_some(),
+                has_edns: edns_size.is_some(),
             };
             return Some((step, bytes));
         }

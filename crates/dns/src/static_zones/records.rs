@@ -26,7 +26,7 @@ pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before
 
 /// Parses `file` as the zone `apex`.
 pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError> {
-    let mut reader = ZoneBuilder {
+    let mut builder = ZoneBuilder {
         zone: InMemoryZoneHandler::empty(apex.clone(), ZoneType::Primary, AxfrPolicy::Deny),
         apex,
         origin: apex.clone(),
@@ -35,16 +35,16 @@ pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError
     };
     entries::for_each(file, |entry| {
         // hickory has panicked on bad input before.
-        catch_unwind(AssertUnwindSafe(|| reader.add_entry(entry)))
+        catch_unwind(AssertUnwindSafe(|| builder.add_entry(entry)))
             .unwrap_or_else(|_| Err("the parser failed on it".to_owned()))
     })?;
     let soa = RrKey::new(apex.into(), RecordType::SOA);
-    if !reader.zone.records_get_mut().contains_key(&soa) {
+    if !builder.zone.records_get_mut().contains_key(&soa) {
         let reason = format!("an SOA record must be present at {apex}");
         return Err(ZoneFileError::whole_file(reason));
     }
     // hickory's own lookup deviates from the RFCs for wildcards, delegations and negative answers.
-    let sets = reader.zone.records_get_mut().values();
+    let sets = builder.zone.records_get_mut().values();
     let records = sets.flat_map(|set| set.records_without_rrsigs().cloned());
     Ok(Zone::new(apex.clone(), records))
 }

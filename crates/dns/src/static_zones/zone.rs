@@ -112,8 +112,8 @@ impl Zone {
                 return wildcard.map_or(Match::Missing, |node| Match::Node(node));
             };
             // RFC 4035 §3.1.4.1: the DS records of a zone cut belong to the parent.
-            let asks_parent = depth == labels && query_type == RecordType::DS;
-            if has_type(node, RecordType::NS) && !asks_parent {
+            let is_parent_side = depth == labels && query_type == RecordType::DS;
+            if has_type(node, RecordType::NS) && !is_parent_side {
                 return Match::Delegation(node);
             }
         }

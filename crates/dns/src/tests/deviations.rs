@@ -698,7 +698,7 @@ mod rfc8914 {
     #[test]
     fn summary_reports_query_type_and_staleness() {
         let mut fixture = with_freshness(Freshness::fresh());
-        let counted = |fixture: &mut Fixture, name: &str, qtype: &str| {
+        let summary_of = |fixture: &mut Fixture, name: &str, qtype: &str| {
             fixture.send(&new_query(name, qtype));
             fixture.responder.summary()
         };
@@ -709,24 +709,24 @@ mod rfc8914 {
             failed_over: false,
         };
         assert_eq!(
-            counted(&mut fixture, "web.service.consul", "SRV"),
+            summary_of(&mut fixture, "web.service.consul", "SRV"),
             srv(false)
         );
-        assert_eq!(counted(&mut fixture, "example.org", "SRV"), srv(false));
+        assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
         fixture
             .sources
             .freshness
             .set_last_contact(Duration::from_secs(6));
         assert_eq!(
-            counted(&mut fixture, "web.service.consul", "SRV"),
+            summary_of(&mut fixture, "web.service.consul", "SRV"),
             srv(true)
         );
         // A name outside the catalog is never stale, whatever was queried before.
         assert_eq!(
-            counted(&mut fixture, "0a000001.addr.consul", "SRV"),
+            summary_of(&mut fixture, "0a000001.addr.consul", "SRV"),
             srv(false)
         );
-        assert_eq!(counted(&mut fixture, "example.org", "SRV"), srv(false));
+        assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
         let mut other = new_query("n1.node.consul", "A").encode();
         other[2] |= 0x20; // Not a QUERY.
         fixture.send_raw(&other, Transport::Udp).unwrap();

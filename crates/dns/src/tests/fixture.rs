@@ -70,7 +70,11 @@ pub(crate) fn wire(name: &str) -> Vec<u8> {
     let escaped = name.trim_end_matches('.').replace("\\.", "\u{1}");
     for label in escaped.split('.').filter(|label| !label.is_empty()) {
         bytes.push(u8::try_from(label.len()).unwrap());
-        bytes.extend(label.bytes().map(|o| if o == 1 { b'.' } else { o }));
+        bytes.extend(
+            label
+                .bytes()
+                .map(|byte| if byte == 1 { b'.' } else { byte }),
+        );
     }
     bytes.push(0);
     bytes

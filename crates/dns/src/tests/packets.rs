@@ -162,10 +162,10 @@ fn record_pointers_must_point_backwards() {
         packet.extend(b"\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         packet
     };
-    let at = query().len();
-    let itself = [0xc0, u8::try_from(at).unwrap()];
-    let forward = [0xc0, u8::try_from(at + 4).unwrap()];
-    let loops = [1, b'a', 0xc0, u8::try_from(at).unwrap()];
+    let offset = query().len();
+    let itself = [0xc0, u8::try_from(offset).unwrap()];
+    let forward = [0xc0, u8::try_from(offset + 4).unwrap()];
+    let loops = [1, b'a', 0xc0, u8::try_from(offset).unwrap()];
     for owner in [&itself[..], &forward, &loops, b"\xc0\x02", b"\xff\xff"] {
         assert_eq!(outcome(&mut fixture, &with(owner)), FORMERR, "{owner:02x?}");
     }

@@ -120,12 +120,12 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
     }
     let mut packet = question.encode();
     for _ in 0..random.below(4) {
-        let at = random.below(packet.len());
+        let offset = random.below(packet.len());
         match random.below(4) {
-            0 => packet[at] = random_byte(random),
-            1 => packet[at] ^= 1 << random.below(8),
-            2 => packet.truncate(at.max(1)),
-            _ => packet.insert(at, random_byte(random)),
+            0 => packet[offset] = random_byte(random),
+            1 => packet[offset] ^= 1 << random.below(8),
+            2 => packet.truncate(offset.max(1)),
+            _ => packet.insert(offset, random_byte(random)),
         }
     }
     packet

@@ -81,7 +81,7 @@ fn client_without_edns_gets_three_answers_and_no_tc() {
 
 /// Rule 22.
 #[test]
-fn ten_instances_reach_a_client_that_announces_512_bytes() {
+fn ten_instances_reach_a_client_that_advertises_512_bytes() {
     let mut fixture = large_service(10);
     for size in [0, 511, 512] {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));

@@ -53,7 +53,7 @@ fn unreachable_instances_are_answered_only_as_a_last_resort() {
 }
 
 #[test]
-fn unreachable_instances_are_answered_if_others_lack_the_family() {
+fn unreachable_instances_are_answered_if_others_are_missing_the_family() {
     let mut fixture = three_instances();
     set_unreachable(&mut fixture, "n3", true);
     assert_eq!(answer_count(&mut fixture, "web", "AAAA"), 1);

@@ -111,10 +111,10 @@ impl Primary {
         let single_message = match plan {
             Plan::Fail(code) => response.failure(code),
             Plan::Soa(serial, origin) => {
-                let accepted = request.edns.as_ref().map(Edns::max_payload);
+                let edns_size = request.edns.as_ref().map(Edns::max_payload);
                 response.single(
                     origin.soa(serial),
-                    received.max_answer_bytes(accepted, &settings),
+                    received.max_answer_bytes(edns_size, &settings),
                 )
             }
             Plan::Transfer(from) => {

@@ -122,10 +122,10 @@ impl Origin {
             let is_alias = addresses.iter().any(|(rtype, _)| *rtype == rtype::CNAME);
             let (plain, srv_only) = self.names(&name, tag.as_deref());
             // A name with a CNAME may have no other records, so its SRV records are omitted there.
-            let beside = if is_alias { &[][..] } else { &srv };
+            let accompanying = if is_alias { &[][..] } else { &srv };
             built
                 .records
-                .extend(self.records(plain, &[&addresses, beside].concat(), ttl));
+                .extend(self.records(plain, &[&addresses, accompanying].concat(), ttl));
             built.records.extend(self.records(srv_only, &srv, ttl));
             if tag.is_none() {
                 built.omitted = omitted;

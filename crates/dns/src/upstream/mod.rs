@@ -339,7 +339,7 @@ impl Upstream {
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
         // WAN addresses are used only if the instances are in another datacenter than this agent.
-        let own = api
+        let local_datacenter = api
             .translates_wan_addresses()
             .then(|| api.datacenter().clone());
         let result = api.execute_query(
@@ -347,7 +347,8 @@ impl Upstream {
             &request,
             &limiter.encode_limiter,
             move |result, _| {
-                let translates = own.is_some_and(|own| result.datacenter != own.as_str());
+                let translates = local_datacenter
+                    .is_some_and(|local_datacenter| result.datacenter != local_datacenter.as_str());
                 QueryInstances::new(result, translates)
             },
         );

@@ -100,10 +100,10 @@ impl Message<'_> {
             .and_then(|at| u16::try_from(at).ok());
     }
 
-    fn matches_at(&self, at: usize, length: &[u8]) -> bool {
+    fn matches_at(&self, at: usize, expected: &[u8]) -> bool {
         // Compare the label length first, which differs more often than the letters.
-        self.buffer.get(at) == length.first()
-            && self.buffer.get(at..at + length.len()) == Some(length)
+        self.buffer.get(at) == expected.first()
+            && self.buffer.get(at..at + expected.len()) == Some(expected)
     }
 
     /// Returns whether `name`, in wire format with its root, is the query name.
@@ -207,7 +207,7 @@ impl Message<'_> {
                 }
                 self.put(name)?;
             }
-            UncompressedName::Host(length) => self.put(length)?,
+            UncompressedName::Host(host) => self.put(host)?,
         }
         Ok(NameSpan {
             offset,

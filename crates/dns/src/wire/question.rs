@@ -245,29 +245,29 @@ impl<'a, 'e> RecordReader<'a, 'e> {
             return Some(()); // Fast path for the root, the owner of OPT records.
         }
         let mut end = None;
-        let (mut at, mut segment_start, mut size) = (self.offset, self.offset, 0_usize);
+        let (mut position, mut segment_start, mut size) = (self.offset, self.offset, 0_usize);
         loop {
-            let byte = *self.packet.get(at)?;
+            let byte = *self.packet.get(position)?;
             let length = usize::from(byte);
             if length <= MAX_LABEL_BYTES {
                 size += 1 + length;
-                at += 1 + length;
+                position += 1 + length;
                 if size > MAX_NAME_BYTES {
                     return None;
                 }
                 if length == 0 {
-                    self.offset = end.unwrap_or(at);
+                    self.offset = end.unwrap_or(position);
                     return Some(());
                 }
             } else if byte >= 0xc0 {
-                let low = *self.packet.get(at + 1)?;
+                let low = *self.packet.get(position + 1)?;
                 let target = usize::from(u16::from_be_bytes([byte & 0x3f, low]));
                 if target >= segment_start || target < HEADER_BYTES {
                     return None;
                 }
                 // The name ends in the packet at its first pointer; the rest is only validated.
-                end = end.or(Some(at + 2));
-                at = target;
+                end = end.or(Some(position + 2));
+                position = target;
                 segment_start = target;
             } else {
                 return None;

@@ -43,7 +43,7 @@ impl Delegate for SimDelegate {
         out.extend_from_slice(&COORDINATE);
     }
 
-    fn piggyback(&mut self, _budget: &mut PacketBudget<'_>, _transmits_max: u32) {}
+    fn piggyback(&mut self, _budget: &mut PacketBudget<'_>, _retransmit_limit: u32) {}
 
     fn write_state(&mut self, _join: bool, _out: &mut Vec<u8>) {}
 

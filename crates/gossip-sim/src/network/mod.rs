@@ -292,7 +292,7 @@ impl Network {
         let due = member.swim.deadline().max(self.now);
         // Events cannot be cancelled, so only an earlier tick is added. `tick` skips the superseded
         // one.
-        if member.next_tick.is_none_or(|wake| due < wake) {
+        if member.next_tick.is_none_or(|scheduled| due < scheduled) {
             member.next_tick = Some(due);
             self.events.schedule(due, SimEvent::Tick(index));
         }
@@ -424,11 +424,11 @@ impl Network {
         (member.swim)
             .handle(self.now, input, &mut member.delegate, &mut actions)
             .expect("the simulated delegate admits every node");
-        let lost = std::mem::take(&mut member.delegate.new_deaths);
+        let new_deaths = std::mem::take(&mut member.delegate.new_deaths);
         for result in std::mem::take(&mut member.delegate.reachability) {
             self.apply_reachability(result);
         }
-        self.count_deaths(index, &lost);
+        self.count_deaths(index, &new_deaths);
         for (to, _, payload) in actions.packets() {
             self.send(index, index_of(to), payload);
         }
@@ -446,14 +446,14 @@ impl Network {
         self.schedule_tick(index);
     }
 
-    fn count_deaths(&mut self, observer: usize, lost: &[SocketAddr]) {
-        for &address in lost {
+    fn count_deaths(&mut self, observer: usize, new_deaths: &[SocketAddr]) {
+        for &address in new_deaths {
             let index = index_of(address);
             self.last_declared_dead.insert(index, self.now);
             // A death is not false if a partition touches either side.
-            let cut = (self.partitions.iter())
+            let is_partitioned = (self.partitions.iter())
                 .any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&observer));
-            if self.is_awake(index) && !cut {
+            if self.is_awake(index) && !is_partitioned {
                 self.false_deaths += 1;
                 self.false_deaths_at_leader += usize::from(observer == 0);
             }

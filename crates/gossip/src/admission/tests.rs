@@ -105,10 +105,10 @@ fn lan(server: bool) -> LanAdmission {
 /// Runs all three admission checks on a single member and asserts that they agree.
 fn admit(rules: &impl Admission, member: &TestMember) -> Result<(), String> {
     let candidate = member.candidate();
-    let enter = rules.check_node(&candidate);
-    assert_eq!(rules.check_merge(std::slice::from_ref(&candidate)), enter);
-    assert_eq!(rules.check_join(std::slice::from_ref(&candidate)), enter);
-    enter.map_err(|AdmissionError(text)| text)
+    let result = rules.check_node(&candidate);
+    assert_eq!(rules.check_merge(std::slice::from_ref(&candidate)), result);
+    assert_eq!(rules.check_join(std::slice::from_ref(&candidate)), result);
+    result.map_err(|AdmissionError(text)| text)
 }
 
 fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), String> {

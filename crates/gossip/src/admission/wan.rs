@@ -51,12 +51,14 @@ impl WanAdmission {
     }
 
     fn admit(&self, candidates: &[Candidate<'_>], joins: bool) -> Result<(), AdmissionError> {
-        candidates.iter().try_for_each(|it| self.check_node(it))?;
+        candidates
+            .iter()
+            .try_for_each(|candidate| self.check_node(candidate))?;
         let duplicates = candidates
             .iter()
-            .filter(|it| self.is_from_duplicate_datacenter(it, joins));
+            .filter(|candidate| self.is_from_duplicate_datacenter(candidate, joins));
         match duplicates
-            .map(|it| format!("'{}' at {}", it.name, it.address))
+            .map(|candidate| format!("'{}' at {}", candidate.name, candidate.address))
             .join(", ")
         {
             names if names.is_empty() => Ok(()),
@@ -90,7 +92,7 @@ impl Admission for WanAdmission {
     fn merge_blockers(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
         candidates
             .iter()
-            .positions(|it| self.is_from_duplicate_datacenter(it, true))
+            .positions(|candidate| self.is_from_duplicate_datacenter(candidate, true))
             .collect()
     }
 }

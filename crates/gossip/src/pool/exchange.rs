@@ -90,8 +90,8 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
             } => {
                 // The deadline is in protocol time, and part of it may have passed before this task
                 // runs.
-                let limit = deadline.saturating_sub(task_shared.now());
-                if let Some(input) = ping(&task_shared, to, &node, sequence, limit).await {
+                let time_limit = deadline.saturating_sub(task_shared.now());
+                if let Some(input) = ping(&task_shared, to, &node, sequence, time_limit).await {
                     task_shared.feed(Input::Swim(input)).await;
                 }
             }

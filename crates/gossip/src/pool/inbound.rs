@@ -27,7 +27,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Accepts streams until the pool closes, at most `max_streams` at a time.
 pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_streams: usize) {
     let per_address = Arc::new(AtomicUsize::new(MAX_STREAMS_PER_ADDRESS.min(max_streams)));
-    let clients = ConnectionLimiter::new(max_streams, per_address);
+    let limiter = ConnectionLimiter::new(max_streams, per_address);
     loop {
         let (stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, canonical(from)),
@@ -42,7 +42,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
             shared.metrics.record_stream(StreamOutcome::Network);
             continue;
         }
-        let Ok(permit) = clients.try_acquire(from.ip()) else {
+        let Ok(permit) = limiter.try_acquire(from.ip()) else {
             shared.metrics.record_stream(StreamOutcome::TooMany);
             continue;
         };

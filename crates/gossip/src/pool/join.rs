@@ -96,10 +96,13 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
 pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     let saved = saved_state.members.into_iter();
     let failed = saved.filter(|(name, _)| !saved_state.alive.contains_key(name.as_str()));
-    let failed: Vec<(Name, _)> = failed.map(|(name, it)| (name.into(), it.address)).collect();
+    let failed: Vec<(Name, _)> = failed
+        .map(|(name, member)| (name.into(), member.address))
+        .collect();
     // Try the members that were alive first, since they are the most likely to respond.
     for (name, address) in saved_state.alive.into_iter().chain(failed) {
-        let is_failed = |it: &Member| *it.name == *name && it.status == MemberStatus::Failed;
+        let is_failed =
+            |member: &Member| *member.name == *name && member.status == MemberStatus::Failed;
         // An earlier join may have brought this WAN member back already.
         let is_wanted = shared.scope == Scope::Lan || shared.members.load().iter().any(is_failed);
         if name == shared.name || !is_wanted {

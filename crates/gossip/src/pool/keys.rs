@@ -42,7 +42,7 @@ pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
             (from.to_string(), response)
         })
         .collect();
-    responses.sort_by(|(one, _), (other, _)| one.cmp(other));
+    responses.sort_by(|(left, _), (other, _)| left.cmp(other));
     KeyReport {
         members: collected.members,
         responses,
@@ -174,11 +174,11 @@ mod tests {
     #[tokio::test]
     async fn keys_are_rotated_by_install_use_remove() {
         let keyring = keyring_with(1);
-        let (one, two) = (vec![1; 16], vec![2; 32]);
+        let (left, two) = (vec![1; 16], vec![2; 32]);
         let operations = vec![
             KeyOperation::Install(two.clone()),
             KeyOperation::Use(two.clone()),
-            KeyOperation::Remove(one),
+            KeyOperation::Remove(left),
         ];
         assert_eq!(perform_all(&keyring, operations).await, ["", "", ""]);
         let listed = perform(&keyring, None, &KeyOperation::List).await;

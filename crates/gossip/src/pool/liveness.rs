@@ -33,8 +33,9 @@ pub(super) fn candidates<'a>(
     tags: &'a [Tags],
     port: u16,
 ) -> Vec<Candidate<'a>> {
-    let both = nodes.iter().zip(tags);
-    both.filter_map(|(node, tags)| candidate(node, tags, port))
+    let pairs = nodes.iter().zip(tags);
+    pairs
+        .filter_map(|(node, tags)| candidate(node, tags, port))
         .collect()
 }
 

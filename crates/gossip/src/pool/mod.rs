@@ -102,13 +102,19 @@ impl Pool {
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
         // Open the snapshot before the driver starts, so that a failure leaves no task running.
-        let store = config.snapshot.as_ref().map(|path| {
+        let snapshot_file = config.snapshot.as_ref().map(|path| {
             SnapshotFile::open(path, config.rejoin_after_leave).map_err(|source| StartError::File {
                 path: path.display().to_string(),
                 source,
             })
         });
-        let driver = Driver::start(config, admission, store.transpose()?, metrics, tasks)?;
+        let driver = Driver::start(
+            config,
+            admission,
+            snapshot_file.transpose()?,
+            metrics,
+            tasks,
+        )?;
         let shared = Arc::clone(&driver.shared);
         shared.tasks.spawn(driver.run());
         Ok(Self { shared })

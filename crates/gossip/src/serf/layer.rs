@@ -326,8 +326,8 @@ impl Delegate for SerfLayer {
         let tags = if let Some(known) = self.members.known_tags(node) {
             known
         } else {
-            decoded = meta::decode(&node.meta).map_err(|cause| {
-                AdmissionError(format!("Member '{}' has invalid tags: {cause}", node.name))
+            decoded = meta::decode(&node.meta).map_err(|error| {
+                AdmissionError(format!("Member '{}' has invalid tags: {error}", node.name))
             })?;
             &decoded
         };
@@ -393,14 +393,14 @@ impl Delegate for SerfLayer {
         coordinate::write_payload(&self.vivaldi.own(), out);
     }
 
-    fn piggyback(&mut self, room: &mut PacketBudget<'_>, max_transmits: u32) {
+    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, max_transmits: u32) {
         // Serf's order of priority: intents get the space first, and events get what is left.
         for queue in [
             &mut self.intent_queue,
             &mut self.query_queue,
             &mut self.event_queue,
         ] {
-            queue.fill(room, max_transmits, |_| ());
+            queue.fill(budget, max_transmits, |_| ());
         }
     }
 
@@ -416,7 +416,7 @@ impl Delegate for SerfLayer {
     fn merge_state(&mut self, now: Time, join: bool, bytes: &[u8], actions: &mut Actions) {
         match state::PushPullState::decode(bytes) {
             Ok(state) => self.merge(now, join, &state, actions),
-            Err(cause) => tracing::trace!("ignoring malformed push/pull state: {cause}"),
+            Err(error) => tracing::trace!("ignoring malformed push/pull state: {error}"),
         }
     }
 }
@@ -430,11 +430,11 @@ impl SerfLayer {
         }
         match coordinate::read_payload(payload) {
             Ok(other) => {
-                if let Err(cause) = self.vivaldi.measure(&node.name, other, time) {
-                    tracing::trace!(node = %node.name, "ignoring round trip sample: {cause}");
+                if let Err(error) = self.vivaldi.measure(&node.name, other, time) {
+                    tracing::trace!(node = %node.name, "ignoring round trip sample: {error}");
                 }
             }
-            Err(cause) => tracing::trace!(node = %node.name, "no coordinate: {cause}"),
+            Err(error) => tracing::trace!(node = %node.name, "no coordinate: {error}"),
         }
     }
 }

@@ -143,14 +143,14 @@ impl SerfLayer {
         actions: &mut Actions,
     ) {
         // A peer's clock holds the time of its next message, which is one past the last time used.
-        let joins = join && self.needs_join_intent();
+        let is_first_join = join && self.needs_join_intent();
         for (clock, next) in [
             (&mut self.clock, state.time),
             (&mut self.event_clock, state.event_time),
             (&mut self.query_clock, state.query_time),
         ] {
             let time = next.saturating_sub(1);
-            if joins {
+            if is_first_join {
                 clock.join(time);
             } else {
                 clock.witness(time);
@@ -158,7 +158,7 @@ impl SerfLayer {
         }
         let times: std::collections::BTreeMap<_, _> = state.statuses.iter().copied().collect();
         let left: std::collections::BTreeSet<_> = state.left.iter().copied().collect();
-        if let Some(time) = times.get(&*self.name).filter(|_| joins) {
+        if let Some(time) = times.get(&*self.name).filter(|_| is_first_join) {
             self.witness_own_leave(*time);
         }
         for name in &left {

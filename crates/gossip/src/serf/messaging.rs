@@ -34,20 +34,20 @@ impl SerfLayer {
     ) {
         let message = match Message::decode(bytes) {
             Ok(message) => message,
-            Err(cause) => {
-                tracing::trace!(%from, "ignoring malformed message: {cause}");
+            Err(error) => {
+                tracing::trace!(%from, "ignoring malformed message: {error}");
                 return;
             }
         };
         let (is_new, queue) = match message {
-            Message::Leave(it) => (
-                self.on_leave_intent(now, it, actions),
+            Message::Leave(body) => (
+                self.on_leave_intent(now, body, actions),
                 &mut self.intent_queue,
             ),
-            Message::Join(it) => (self.on_join_intent(now, it), &mut self.intent_queue),
-            Message::Event(it) => (self.on_user_event(it, actions), &mut self.event_queue),
-            Message::Query(it) => (
-                self.on_query(now, &it, actions) && it.flags & FLAG_NO_BROADCAST == 0,
+            Message::Join(body) => (self.on_join_intent(now, body), &mut self.intent_queue),
+            Message::Event(body) => (self.on_user_event(body, actions), &mut self.event_queue),
+            Message::Query(body) => (
+                self.on_query(now, &body, actions) && body.flags & FLAG_NO_BROADCAST == 0,
                 &mut self.query_queue,
             ),
             Message::Response(response) => return self.on_response(now, &response, actions),
@@ -138,7 +138,7 @@ impl SerfLayer {
         let Some(address) = self.members.get(&own).map(|record| record.address) else {
             return Err(SerfError::UnknownMember(own.as_ref().to_owned()));
         };
-        let asked = message::Query {
+        let wire_query = message::Query {
             time: self.query_clock.time(),
             id: self.random.random(),
             address,
@@ -150,17 +150,17 @@ impl SerfLayer {
             name: &query.name,
             payload: &query.payload,
         };
-        let packet = Message::Query(asked.clone()).to_packet();
+        let packet = Message::Query(wire_query.clone()).to_packet();
         if packet.len() - 1 > self.config.max_query_bytes {
             return Err(SerfError::QueryTooLarge);
         }
         let id = QueryId {
-            time: asked.time,
-            id: asked.id,
+            time: wire_query.time,
+            id: wire_query.id,
         };
         // Register the query first, because this node may respond to it immediately.
         self.outbound_queries.start(id, now + timeout);
-        self.on_query(now, &asked, actions);
+        self.on_query(now, &wire_query, actions);
         self.query_queue.push(None, packet.into());
         Ok(id)
     }
@@ -179,9 +179,9 @@ impl SerfLayer {
         self.newest_query = self.newest_query.max(query.time);
         // A query that is filtered out still counts as new, so that it reaches the nodes it is
         // meant for.
-        let asked = (self.members.get(&self.name))
+        let is_recipient = (self.members.get(&self.name))
             .is_some_and(|own| query::filters_match(&query.filters, &self.name, &own.tags));
-        if asked {
+        if is_recipient {
             self.execute_query(now, id, query, actions);
         }
         true
@@ -228,7 +228,7 @@ impl SerfLayer {
                 }
                 // herald has no handlers for application queries.
                 Ok(None) => {}
-                Err(cause) => tracing::trace!(query = name, "ignoring malformed query: {cause}"),
+                Err(error) => tracing::trace!(query = name, "ignoring malformed query: {error}"),
             },
         }
     }

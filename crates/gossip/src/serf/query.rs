@@ -70,21 +70,22 @@ impl RecentQueries {
 }
 
 /// Whether a query's filters match this node. A malformed filter matches no node.
-pub(super) fn filters_match(filters: &[&[u8]], own: &str, tags: &Tags) -> bool {
+pub(super) fn filters_match(filters: &[&[u8]], local_name: &str, tags: &Tags) -> bool {
     let mut all = filters.iter();
-    filters.len() <= MAX_FILTERS && all.all(|filter| matches(filter, own, tags).unwrap_or(false))
+    filters.len() <= MAX_FILTERS
+        && all.all(|filter| matches(filter, local_name, tags).unwrap_or(false))
 }
 
-fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> {
+fn matches(filter: &[u8], local_name: &str, tags: &Tags) -> Result<bool, MessageError> {
     let (kind, body) = filter.split_first().ok_or(MessageError::Empty)?;
     let mut reader = Reader::new(body);
     match *kind {
         FILTER_NODES => {
-            let mut named = false;
+            let mut is_listed = false;
             for _ in 0..reader.array()? {
-                named |= reader.bytes()? == own.as_bytes();
+                is_listed |= reader.bytes()? == local_name.as_bytes();
             }
-            Ok(named)
+            Ok(is_listed)
         }
         FILTER_TAG => {
             read_map!(reader {

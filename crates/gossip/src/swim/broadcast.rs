@@ -58,28 +58,28 @@ impl BroadcastQueue {
         &mut self,
         budget: &mut PacketBudget<'_>,
         retransmit_limit: u32,
-        mut dropped: impl FnMut(Option<&Name>),
+        mut on_finished: impl FnMut(Option<&Name>),
     ) {
         // Requeue packed broadcasts only afterwards, so that none is packed twice.
         let mut packed = Vec::new();
-        let mut from = (0, Reverse(usize::MAX), Reverse(u64::MAX));
+        let mut cursor = (0, Reverse(usize::MAX), Reverse(u64::MAX));
         loop {
             let max_len = budget.max_message_len();
             if max_len == 0 {
                 break;
             }
             // Skip broadcasts with the same transmit count that are too long.
-            from = from.max((from.0, Reverse(max_len), Reverse(u64::MAX)));
-            let Some((&priority, _)) = self.by_priority.range(from..).next() else {
+            cursor = cursor.max((cursor.0, Reverse(max_len), Reverse(u64::MAX)));
+            let Some((&priority, _)) = self.by_priority.range(cursor..).next() else {
                 break;
             };
             // The entry has a higher transmit count and is too long. Search again within that
             // count.
             if priority.1.0 > max_len {
-                from = (priority.0, Reverse(max_len), Reverse(u64::MAX));
+                cursor = (priority.0, Reverse(max_len), Reverse(u64::MAX));
                 continue;
             }
-            from = priority;
+            cursor = priority;
             let Some(broadcast) = self.by_priority.remove(&priority) else {
                 break;
             };
@@ -93,7 +93,7 @@ impl BroadcastQueue {
                 if let Some(key) = &broadcast.key {
                     self.by_key.remove(key);
                 }
-                dropped(broadcast.key.as_ref());
+                on_finished(broadcast.key.as_ref());
                 continue;
             }
             let priority = (sent, length, age);
@@ -143,9 +143,9 @@ mod tests {
         bytes: usize,
         limit: u32,
     ) -> (Vec<String>, Vec<Name>) {
-        let (mut taken, mut lengths, mut dropped) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut taken, mut lengths, mut on_finished) = (Vec::new(), Vec::new(), Vec::new());
         let mut budget = PacketBudget::new(bytes, 0, &mut taken, &mut lengths);
-        queue.fill(&mut budget, limit, |key| dropped.extend(key.cloned()));
+        queue.fill(&mut budget, limit, |key| on_finished.extend(key.cloned()));
         let mut rest = taken.as_slice();
         let mut messages = Vec::new();
         for length in lengths {
@@ -153,7 +153,7 @@ mod tests {
             messages.push(String::from_utf8(message.to_vec()).unwrap());
             rest = tail;
         }
-        (messages, dropped)
+        (messages, on_finished)
     }
 
     fn push(queue: &mut BroadcastQueue, key: &str, message: &str) {

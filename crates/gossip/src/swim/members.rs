@@ -257,7 +257,9 @@ impl NodeTable {
     /// Extends every suspicion by `time`.
     pub(super) fn postpone_suspicions(&mut self, time: Duration) {
         for (_, slot) in std::mem::take(&mut self.suspicions) {
-            let Some(suspicion) = self.get_mut(slot).and_then(|r| r.suspicion.as_deref_mut())
+            let Some(suspicion) = self
+                .get_mut(slot)
+                .and_then(|record| record.suspicion.as_deref_mut())
             else {
                 continue;
             };
@@ -350,14 +352,17 @@ impl NodeTable {
     }
 
     fn clear_suspicion(&mut self, slot: Slot) {
-        if let Some(suspicion) = self.get_mut(slot).and_then(|r| r.suspicion.take()) {
+        if let Some(suspicion) = self
+            .get_mut(slot)
+            .and_then(|record| record.suspicion.take())
+        {
             self.suspicions.remove(&(suspicion.deadline(), slot));
         }
     }
 
-    fn swap_in_ring(&mut self, one: usize, other: usize) {
-        self.ring.swap(one, other);
-        for position in [one, other] {
+    fn swap_in_ring(&mut self, first: usize, second: usize) {
+        self.ring.swap(first, second);
+        for position in [first, second] {
             let slot = self.ring[position];
             if let Some(record) = self.get_mut(slot) {
                 record.ring_index = Some(position);
@@ -379,9 +384,9 @@ impl NodeTable {
         self.ring.pop();
     }
 
-    fn swap_targets(&mut self, one: usize, other: usize) {
-        self.targets.swap(one, other);
-        for target in [one, other] {
+    fn swap_targets(&mut self, first: usize, second: usize) {
+        self.targets.swap(first, second);
+        for target in [first, second] {
             let slot = self.targets[target];
             if let Some(record) = self.get_mut(slot) {
                 record.target_index = Some(target);

@@ -21,24 +21,24 @@ pub struct PacketBudget<'b> {
 }
 
 impl<'b> PacketBudget<'b> {
-    /// Creates the budget of a packet that already holds a message of `taken` bytes (0 for none).
+    /// Creates the budget of a packet that already holds a message of `used_bytes` bytes (0 for none).
     /// Clears both buffers, which then receive the added messages and their lengths.
     pub fn new(
         max_bytes: usize,
-        taken: usize,
+        used_bytes: usize,
         bytes: &'b mut Vec<u8>,
         lengths: &'b mut Vec<u16>,
     ) -> Self {
         bytes.clear();
         lengths.clear();
-        let first_part = if taken == 0 {
+        let first_part = if used_bytes == 0 {
             0
         } else {
-            taken + PART_HEADER_BYTES
+            used_bytes + PART_HEADER_BYTES
         };
         Self {
             remaining_bytes: max_bytes.saturating_sub(COMPOUND_HEADER_BYTES + first_part),
-            parts_left: MAX_PARTS - usize::from(taken != 0),
+            parts_left: MAX_PARTS - usize::from(used_bytes != 0),
             bytes,
             lengths,
         }

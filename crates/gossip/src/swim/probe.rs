@@ -156,7 +156,7 @@ impl Swim {
             .probes
             .relayed
             .front()
-            .filter(|a| a.expires <= step.now)
+            .filter(|relayed_ping| relayed_ping.expires <= step.now)
         {
             self.probes.relayed.pop_front();
             // The nack tells the requester that its path to this node works (Lifeguard).

@@ -261,16 +261,16 @@ impl Swim {
 
     /// Whether an incarnation is plausible. All nodes must use the same rule: a claim that peers
     /// accept but the accused node ignores would never be refuted.
-    fn is_plausible(&mut self, now: Time, slot: Slot, what: &'static str, said: u32) -> bool {
+    fn is_plausible(&mut self, now: Time, slot: Slot, what: &'static str, claimed: u32) -> bool {
         let Some(record) = self.members.get(slot) else {
             return false;
         };
         let limit =
             MAX_CLAIMED_INCARNATION.max(record.incarnation.saturating_add(MAX_INCARNATION_STEP));
-        if said > limit {
+        if claimed > limit {
             let name = record.node.name.clone();
             if self.may_log(now) {
-                tracing::warn!(node = %name, said, limit, "ignoring {what} message with an implausible incarnation");
+                tracing::warn!(node = %name, claimed, limit, "ignoring {what} message with an implausible incarnation");
             }
             return false;
         }

@@ -30,11 +30,11 @@ impl SuspicionBounds {
         // Truncate the scale to three decimals as peers do, so that all agree on the deadline.
         let scale = (node_count_as_f64(nodes).log10().max(1.0) * 1_000.0).floor() / 1_000.0;
         let min = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
-        let most = min.saturating_mul(config.suspicion_max_multiplier.max(1));
+        let longest = min.saturating_mul(config.suspicion_max_multiplier.max(1));
         Self {
             confirmations,
             min,
-            max: if confirmations == 0 { min } else { most },
+            max: if confirmations == 0 { min } else { longest },
         }
     }
 
@@ -107,8 +107,8 @@ mod tests {
     use super::*;
 
     fn seconds(bounds: SuspicionBounds) -> (u32, f64, f64) {
-        let (least, most) = (bounds.min.as_secs_f64(), bounds.max.as_secs_f64());
-        (bounds.confirmations, least, most)
+        let (shortest, longest) = (bounds.min.as_secs_f64(), bounds.max.as_secs_f64());
+        (bounds.confirmations, shortest, longest)
     }
 
     #[test]
@@ -124,11 +124,11 @@ mod tests {
 
     #[test]
     fn bounds_scale_with_log_of_pool_size() {
-        for (nodes, least) in [(4, 4.0), (10, 4.0), (20, 5.204), (100, 8.0), (1_000, 12.0)] {
+        for (nodes, shortest) in [(4, 4.0), (10, 4.0), (20, 5.204), (100, 8.0), (1_000, 12.0)] {
             let bounds = SuspicionBounds::new(&SwimConfig::lan(), nodes);
             assert_eq!(bounds.confirmations, 2);
             assert!(
-                (bounds.min.as_secs_f64() - least).abs() < 0.005,
+                (bounds.min.as_secs_f64() - shortest).abs() < 0.005,
                 "{nodes} nodes: {bounds:?}"
             );
             assert_eq!(bounds.max, bounds.min * 6);

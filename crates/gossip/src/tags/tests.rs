@@ -159,19 +159,19 @@ fn largest_tags_fit_the_meta_limit() {
 #[test]
 fn own_tags_parse_as_a_herald_server() {
     let own = agent(Some(server()));
-    let read = Server::from_member(&member("n1", own.lan_tags())).unwrap();
-    assert!(read.is_herald());
-    assert_eq!(read.id, Some(own.id));
-    assert_eq!(read.datacenter, own.datacenter);
-    assert_eq!(read.address, ([10, 0, 0, 1], 8300).into());
-    assert_eq!(read.wan_join_port, Some(8302));
-    assert_eq!((read.bootstrap, read.expect), (true, 0));
-    assert_eq!(read.build.to_string(), "1.8.7");
-    assert_eq!((read.protocol, read.raft_version), (2, 3));
-    assert_eq!((read.tls, read.read_replica), (false, false));
-    assert_eq!(read.implementation, "herald/0.1.0");
-    assert_eq!(read.max_command_kind, Some(2));
-    assert_eq!(read.node(), "n1");
+    let parsed = Server::from_member(&member("n1", own.lan_tags())).unwrap();
+    assert!(parsed.is_herald());
+    assert_eq!(parsed.id, Some(own.id));
+    assert_eq!(parsed.datacenter, own.datacenter);
+    assert_eq!(parsed.address, ([10, 0, 0, 1], 8300).into());
+    assert_eq!(parsed.wan_join_port, Some(8302));
+    assert_eq!((parsed.bootstrap, parsed.expect), (true, 0));
+    assert_eq!(parsed.build.to_string(), "1.8.7");
+    assert_eq!((parsed.protocol, parsed.raft_version), (2, 3));
+    assert_eq!((parsed.tls, parsed.read_replica), (false, false));
+    assert_eq!(parsed.implementation, "herald/0.1.0");
+    assert_eq!(parsed.max_command_kind, Some(2));
+    assert_eq!(parsed.node(), "n1");
     let wan = Server::from_member(&member(&own.wan_name(), own.wan_tags().unwrap())).unwrap();
     assert_eq!((wan.node(), wan.name.as_str()), ("n1", "n1.dc1"));
 }
@@ -195,13 +195,16 @@ fn consul_servers_parse_as_non_herald_servers() {
         &[("build", "2.0.0-rust:abc")],
         &[("grpc_port", "8502"), ("ft_si", "1"), ("read_replica", "1")],
     ] {
-        let read = Server::from_member(&member("s1", consul_server_tags(changes))).unwrap();
-        assert!(!read.is_herald(), "{changes:?}");
+        let parsed = Server::from_member(&member("s1", consul_server_tags(changes))).unwrap();
+        assert!(!parsed.is_herald(), "{changes:?}");
         assert!(is_non_herald_server(&consul_server_tags(changes)));
     }
     let changes = [("nonvoter", "1"), ("use_tls", "1"), ("expect", "5")];
-    let read = Server::from_member(&member("s1", consul_server_tags(&changes))).unwrap();
-    assert_eq!((read.read_replica, read.tls, read.expect), (true, true, 5));
+    let parsed = Server::from_member(&member("s1", consul_server_tags(&changes))).unwrap();
+    assert_eq!(
+        (parsed.read_replica, parsed.tls, parsed.expect),
+        (true, true, 5)
+    );
 }
 
 #[test]
@@ -228,8 +231,8 @@ fn member_with_malformed_tags_is_not_a_server() {
         ("sl_alpha", "10.0.0.1"),
         ("cmd", "all"),
     ] {
-        let read = Server::from_member(&member("s1", consul_server_tags(&[(name, value)])));
-        assert_eq!(read, None, "{name}={value}");
+        let parsed = Server::from_member(&member("s1", consul_server_tags(&[(name, value)])));
+        assert_eq!(parsed, None, "{name}={value}");
     }
     assert_eq!(Server::from_member(&member("plain", Tags::new())), None);
 }

@@ -41,15 +41,15 @@ pub(crate) struct PacketSocket {
 /// # Errors
 /// The port is in use, or the address does not belong to this machine.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
-    let mut tries = if address.port() == 0 {
+    let mut attempts_left = if address.port() == 0 {
         MAX_PORT_ATTEMPTS
     } else {
         1
     };
     loop {
-        tries -= 1;
+        attempts_left -= 1;
         match bind_both(address) {
-            Err(error) if tries > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
+            Err(error) if attempts_left > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
     }

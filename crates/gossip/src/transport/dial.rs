@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn targets_are_split_into_host_and_port() {
-        for (target, split_up) in [
+        for (target, expected) in [
             ("10.0.0.1", Ok(("10.0.0.1", 8301))),
             ("10.0.0.1:7", Ok(("10.0.0.1", 7))),
             ("::1", Ok(("::1", 8301))),
@@ -147,7 +147,7 @@ mod tests {
         ] {
             assert_eq!(
                 split_host_port(target, 8301),
-                split_up.map_err(str::to_owned)
+                expected.map_err(str::to_owned)
             );
         }
     }

@@ -246,12 +246,14 @@ impl Assembler {
 }
 
 /// Chooses the next stage from the first byte of `content`, if it has arrived.
-fn stage_for_content(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> {
+fn stage_for_content(content: &[u8], allow_compression: bool) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);
     };
     Ok(Some(match kind {
-        kind::COMPRESSED if compressed => Stage::Compressed(Scanner::new(1, MAX_STREAM_BYTES)),
+        kind::COMPRESSED if allow_compression => {
+            Stage::Compressed(Scanner::new(1, MAX_STREAM_BYTES))
+        }
         kind::COMPRESSED => return Err(DropReason::Malformed("nested compression")),
         kind::PING | kind::ACK | kind::ERROR => {
             Stage::Message(EndScanner::Map(Scanner::new(1, MAX_SMALL_MESSAGE_BYTES)))

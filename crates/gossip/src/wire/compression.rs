@@ -69,18 +69,18 @@ impl Compressor {
     }
 
     /// Compresses `payload` into the buffer and returns the length, or `None` if it does not fit.
-    fn compress(&mut self, mut payload: &[u8], space: &mut [u8]) -> Option<usize> {
+    fn compress(&mut self, mut payload: &[u8], buffer: &mut [u8]) -> Option<usize> {
         self.0.reset();
         self.0.finish();
         let mut filled = 0;
         // The encoder writes the end code in a later call than the one that consumes the last byte.
         loop {
-            let result = self.0.encode_bytes(payload, space.get_mut(filled..)?);
+            let result = self.0.encode_bytes(payload, buffer.get_mut(filled..)?);
             filled += result.consumed_out;
             payload = payload.get(result.consumed_in..)?;
             match result.status {
                 Ok(LzwStatus::Done) => return Some(filled),
-                Ok(_) if filled < space.len() => {}
+                Ok(_) if filled < buffer.len() => {}
                 _ => return None,
             }
         }
@@ -129,13 +129,13 @@ impl Decompressor {
     pub(super) fn decompress(
         &mut self,
         mut compressed: &[u8],
-        space: &mut Vec<u8>,
+        buffer: &mut Vec<u8>,
         max_bytes: usize,
     ) -> Result<usize, MessageError> {
         self.0.reset();
         let mut filled = 0;
         loop {
-            let free = space.get_mut(filled..).unwrap_or_default();
+            let free = buffer.get_mut(filled..).unwrap_or_default();
             let result = self.0.decode_bytes(compressed, free);
             filled += result.consumed_out;
             compressed = compressed.get(result.consumed_in..).unwrap_or_default();
@@ -145,15 +145,15 @@ impl Decompressor {
             if filled > max_bytes {
                 return Err(MessageError("compressed data inflates beyond the limit"));
             }
-            let full = filled == space.len();
+            let full = filled == buffer.len();
             match status {
                 LzwStatus::Done => return Ok(filled),
                 // Growing to one byte past the limit is enough to detect that it is exceeded.
                 _ if full => {
-                    let grown = space.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
+                    let grown = buffer.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
                     let grown = grown.min(max_bytes.saturating_add(1));
-                    space.reserve_exact(grown - space.len());
-                    space.resize(grown, 0);
+                    buffer.reserve_exact(grown - buffer.len());
+                    buffer.resize(grown, 0);
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
                 // No progress despite free space means that the input ended before its end code.

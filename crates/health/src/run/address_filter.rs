@@ -84,7 +84,12 @@ impl AddressFilter {
     }
 
     fn is_allowed(&self, ip: IpAddr) -> bool {
-        !is_blocked(ip, is_local_address) || self.allowed.load().iter().any(|it| it.contains(ip))
+        !is_blocked(ip, is_local_address)
+            || self
+                .allowed
+                .load()
+                .iter()
+                .any(|network| network.contains(ip))
     }
 }
 
@@ -98,25 +103,30 @@ fn is_local_address(ip: IpAddr) -> bool {
     // An IPv4-mapped address is listed on its interface as plain IPv4.
     let ip = ip.to_canonical();
     let has = |storage: SockaddrStorage| match ip {
-        IpAddr::V4(ip) => storage.as_sockaddr_in().is_some_and(|own| own.ip() == ip),
-        IpAddr::V6(ip) => storage.as_sockaddr_in6().is_some_and(|own| own.ip() == ip),
+        IpAddr::V4(ip) => storage
+            .as_sockaddr_in()
+            .is_some_and(|local| local.ip() == ip),
+        IpAddr::V6(ip) => storage
+            .as_sockaddr_in6()
+            .is_some_and(|local| local.ip() == ip),
     };
-    let found = nix::ifaddrs::getifaddrs();
-    found.is_ok_and(|mut found| found.any(|interface| interface.address.is_some_and(has)))
+    let interfaces = nix::ifaddrs::getifaddrs();
+    interfaces
+        .is_ok_and(|mut interfaces| interfaces.any(|interface| interface.address.is_some_and(has)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn is_reachable(guard: &AddressFilter, ip: &str) -> bool {
+    fn is_reachable(filter: &AddressFilter, ip: &str) -> bool {
         let address = SocketAddr::new(ip.parse().unwrap(), 80);
-        guard.retain_allowed(vec![address]).is_ok()
+        filter.retain_allowed(vec![address]).is_ok()
     }
 
     #[test]
     fn link_local_and_metadata_addresses_are_blocked() {
-        let guard = AddressFilter::default();
+        let filter = AddressFilter::default();
         for ip in [
             "169.254.169.254",
             "169.254.0.1",
@@ -133,7 +143,7 @@ mod tests {
             "fd00:c1::a9fe:a9fe",
             "fd00:42::42",
         ] {
-            assert!(!is_reachable(&guard, ip), "{ip}");
+            assert!(!is_reachable(&filter, ip), "{ip}");
         }
         for ip in [
             "127.0.0.1",
@@ -144,37 +154,37 @@ mod tests {
             "fec0::1",
             "fd00::1",
         ] {
-            assert!(is_reachable(&guard, ip), "{ip}");
+            assert!(is_reachable(&filter, ip), "{ip}");
         }
     }
 
     #[test]
     fn own_link_local_addresses_are_allowed_except_metadata() {
-        let open = |ip: &str, own| !is_blocked(ip.parse().unwrap(), |_| own);
+        let open = |ip: &str, local| !is_blocked(ip.parse().unwrap(), |_| local);
         for ip in ["169.254.20.10", "::ffff:169.254.20.10", "fe80::1"] {
             assert!(open(ip, true) && !open(ip, false), "{ip}");
         }
         for ip in ["169.254.169.254", "169.254.170.23", "fd00:ec2::23"] {
             assert!(!open(ip, true), "{ip}");
         }
-        for (ip, own) in [
+        for (ip, local) in [
             ("127.0.0.1", true),
             ("::ffff:127.0.0.1", true),
             ("192.0.2.1", false),
         ] {
-            assert_eq!(is_local_address(ip.parse().unwrap()), own, "{ip}");
+            assert_eq!(is_local_address(ip.parse().unwrap()), local, "{ip}");
         }
     }
 
     #[test]
     fn allowed_network_unblocks_only_its_addresses() {
-        let guard = AddressFilter::default();
-        guard.set_allowed(vec!["169.254.7.0/24".parse().unwrap()]);
-        assert!(is_reachable(&guard, "169.254.7.9"));
-        assert!(is_reachable(&guard, "::ffff:169.254.7.9"));
-        assert!(!is_reachable(&guard, "169.254.169.254"));
-        guard.set_allowed(Vec::new());
-        assert!(!is_reachable(&guard, "169.254.7.9"));
+        let filter = AddressFilter::default();
+        filter.set_allowed(vec!["169.254.7.0/24".parse().unwrap()]);
+        assert!(is_reachable(&filter, "169.254.7.9"));
+        assert!(is_reachable(&filter, "::ffff:169.254.7.9"));
+        assert!(!is_reachable(&filter, "169.254.169.254"));
+        filter.set_allowed(Vec::new());
+        assert!(!is_reachable(&filter, "169.254.7.9"));
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(super) async fn run(
         .await?
     {
         AliasTarget::Known(checks) => Ok(worst_result(&checks, max_bytes)),
-        AliasTarget::Unknown(what) => Err(what),
+        AliasTarget::Unknown(message) => Err(message),
     }
 }
 

@@ -70,14 +70,14 @@ impl Dialer {
         let lookup = move || {
             // Hold the permit in the blocking call, which continues even if the run is cancelled.
             let _permit = permit;
-            let found = (host.as_str(), port).to_socket_addrs();
-            found.map(|found| found.take(MAX_ADDRESSES).collect::<Vec<_>>())
+            let resolved = (host.as_str(), port).to_socket_addrs();
+            resolved.map(|resolved| resolved.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
-        let found = tokio::task::spawn_blocking(lookup)
+        let resolved = tokio::task::spawn_blocking(lookup)
             .await
             .map_err(|error| failed(error.to_string()))?;
-        match found {
-            Ok(found) if !found.is_empty() => Ok(found),
+        match resolved {
+            Ok(resolved) if !resolved.is_empty() => Ok(resolved),
             // An OS error is a local failure, not a missing name, so report it as such.
             Err(error) if error.raw_os_error().is_some() => Err(failed(format_io_error(&error))),
             _ => Err(failed("no such host".to_owned())),
@@ -97,9 +97,9 @@ impl Dialer {
             .await?;
         let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
-            let left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
+            let remaining = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
             // Share the time, or one address that drops packets would use up the whole timeout.
-            let share = deadline.at.saturating_duration_since(clock::now()) / left;
+            let share = deadline.at.saturating_duration_since(clock::now()) / remaining;
             let error = match tokio::time::timeout(share, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),

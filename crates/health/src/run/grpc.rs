@@ -26,14 +26,20 @@ const OK: &str = "0";
 pub(super) async fn run(
     run: RunContext<'_>,
     target: &str,
-    security: Option<TlsOptions<'_>>,
+    tls_options: Option<TlsOptions<'_>>,
 ) -> RunResult {
     // Without a service name, the request asks for the health of the whole server.
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let failed = |error| format!("gRPC check {target}: {error}");
     let parsed = parse_target(address).map_err(failed)?;
-    let (sender, connection) = http2::open(run, &parsed, security).await.map_err(failed)?;
-    let scheme = if security.is_some() { "https" } else { "http" };
+    let (sender, connection) = http2::open(run, &parsed, tls_options)
+        .await
+        .map_err(failed)?;
+    let scheme = if tls_options.is_some() {
+        "https"
+    } else {
+        "http"
+    };
     let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
     // An h2 request makes progress only while its connection is polled too.
     let status = match run

@@ -52,8 +52,8 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
     let mut request = CheckRequest::new(check).map_err(invalid)?;
     // All redirects share the run's one deadline.
     for _ in 0..=MAX_REDIRECTS {
-        let call = RequestLabel(request.method.clone(), redact_url(request.url.as_str()));
-        let failed = |problem: String| format!("{call}: {problem}");
+        let label = RequestLabel(request.method.clone(), redact_url(request.url.as_str()));
+        let failed = |problem: String| format!("{label}: {problem}");
         let response = send(run, check, &request).await.map_err(failed)?;
         let is_redirect = !check.disable_redirects
             && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
@@ -67,8 +67,8 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
             .redirect(response.status(), &location)
             .map_err(failed)?;
     }
-    let call = RequestLabel(request.method, redact_url(request.url.as_str()));
-    Err(format!("{call}: stopped after {MAX_REDIRECTS} redirects"))
+    let label = RequestLabel(request.method, redact_url(request.url.as_str()));
+    Err(format!("{label}: stopped after {MAX_REDIRECTS} redirects"))
 }
 
 /// Sends one request and reads the response head.
@@ -78,11 +78,11 @@ async fn send(
     request: &CheckRequest,
 ) -> Result<Response<Body>, String> {
     let name = &check.tls_server_name;
-    let security = TlsOptions::new(check.tls_skip_verify, name, Alpn::Http1);
-    let security = (request.url.scheme() == "https").then_some(security);
+    let tls_options = TlsOptions::new(check.tls_skip_verify, name, Alpn::Http1);
+    let tls_options = (request.url.scheme() == "https").then_some(tls_options);
     let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
     let stream = run
-        .connect(&request.target()?, security, on_timeout)
+        .connect(&request.target()?, tls_options, on_timeout)
         .await?;
     let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
     run.await_response(sent).await
@@ -102,7 +102,7 @@ async fn evaluate(
     };
     // Show the reason phrase as the peer sent it, as in `404 Not Found`.
     let reason = match response.extensions().get::<hyper::ext::ReasonPhrase>() {
-        Some(own) => truncate_lossy(own.as_bytes(), MAX_REASON_BYTES),
+        Some(phrase) => truncate_lossy(phrase.as_bytes(), MAX_REASON_BYTES),
         None => code.canonical_reason().unwrap_or_default().to_owned(),
     };
     let status_line = format!("{} {reason}", code.as_u16());
@@ -349,8 +349,8 @@ mod tests {
 
     #[test]
     fn check_may_set_any_header_except_framing() {
-        let mut own = check("http://web:8080/");
-        own.header = [
+        let mut phrase = check("http://web:8080/");
+        phrase.header = [
             ("host", vec!["other"]),
             ("X-A", vec!["1", "2"]),
             ("Content-Length", vec!["99"]),
@@ -361,15 +361,15 @@ mod tests {
             (name.to_owned(), values)
         })
         .into();
-        let headers = build_headers(&own, &Url::parse(&own.url).unwrap()).unwrap();
+        let headers = build_headers(&phrase, &Url::parse(&phrase.url).unwrap()).unwrap();
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
         assert_eq!(value("host"), Some("other"));
         assert_eq!(value("accept"), Some("application/json"));
         assert_eq!(value("user-agent"), Some("Consul Health Check"));
         assert_eq!(value("content-length"), None);
         assert_eq!(headers.get_all("x-a").iter().count(), 2);
-        own.header = vec![("a b".to_owned(), vec![])];
-        assert!(CheckRequest::new(&own).is_err());
+        phrase.header = vec![("a b".to_owned(), vec![])];
+        assert!(CheckRequest::new(&phrase).is_err());
     }
 
     #[test]

@@ -21,10 +21,10 @@ const MAX_HEADER_BYTES: u32 = 16 * 1024;
 pub(super) async fn open(
     run: RunContext<'_>,
     target: &Target,
-    security: Option<TlsOptions<'_>>,
+    tls_options: Option<TlsOptions<'_>>,
 ) -> Result<(SendRequest<Bytes>, Connection<Box<dyn IoStream>>), String> {
     let on_timeout = |limit| format!("no handshake with {target} within {limit:?}");
-    let stream = run.connect(target, security, on_timeout).await?;
+    let stream = run.connect(target, tls_options, on_timeout).await?;
     let handshake = Builder::new()
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
@@ -39,12 +39,12 @@ pub(super) async fn open(
 pub(super) async fn ping(
     run: RunContext<'_>,
     target: &str,
-    security: Option<TlsOptions<'_>>,
+    tls_options: Option<TlsOptions<'_>>,
 ) -> RunResult {
     let dial_error = |error| format!("Failed to dial to {target}: {error}");
     let parsed = parse_target(target).map_err(dial_error)?;
     // The connection closes when its last sender is dropped.
-    let (_sender, mut connection) = open(run, &parsed, security).await.map_err(dial_error)?;
+    let (_sender, mut connection) = open(run, &parsed, tls_options).await.map_err(dial_error)?;
     let pinger = connection.ping_pong();
     let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
     let pong = drive(pinger.ping(h2::Ping::opaque()), connection);

@@ -107,21 +107,21 @@ struct RunContext<'a> {
 type RunResult = Result<CheckResult, String>;
 
 impl RunContext<'_> {
-    /// Connects to `target`, over TLS if `security` is given. `on_timeout` builds the error for a
+    /// Connects to `target`, over TLS if `tls_options` is given. `on_timeout` builds the error for a
     /// handshake timeout.
     async fn connect(
         self,
         target: &Target,
-        security: Option<TlsOptions<'_>>,
+        tls_options: Option<TlsOptions<'_>>,
         on_timeout: impl FnOnce(Duration) -> String,
     ) -> Result<Box<dyn IoStream>, String> {
         let stream = self.runner.dialer.connect(target, self.deadline).await?;
-        let Some(security) = security else {
+        let Some(tls_options) = tls_options else {
             return Ok(Box::new(stream));
         };
-        let secured = self.runner.tls.handshake(stream, &target.host, security);
+        let handshake = self.runner.tls.handshake(stream, &target.host, tls_options);
         Ok(Box::new(
-            self.deadline.within_or_else(secured, on_timeout).await?,
+            self.deadline.within_or_else(handshake, on_timeout).await?,
         ))
     }
 
@@ -193,8 +193,8 @@ impl CheckRunner {
                 tls_skip_verify,
                 tls_server_name,
             } => {
-                let security = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
-                tcp::run(run(schedule), target, tls.then_some(security)).await
+                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
+                tcp::run(run(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::Udp(schedule, target) => udp::run(run(schedule), target).await,
             CheckKind::Grpc {
@@ -204,8 +204,8 @@ impl CheckRunner {
                 tls_skip_verify,
                 tls_server_name,
             } => {
-                let security = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
-                grpc::run(run(schedule), target, tls.then_some(security)).await
+                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
+                grpc::run(run(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::H2Ping {
                 schedule,
@@ -213,8 +213,8 @@ impl CheckRunner {
                 tls,
                 tls_skip_verify,
             } => {
-                let security = TlsOptions::new(*tls_skip_verify, "", Alpn::Http2);
-                http2::ping(run(schedule), target, tls.then_some(security)).await
+                let tls_options = TlsOptions::new(*tls_skip_verify, "", Alpn::Http2);
+                http2::ping(run(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,
             CheckKind::OsService(schedule, name) => script::os_service(run(schedule), name).await,

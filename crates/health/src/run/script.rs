@@ -59,7 +59,7 @@ async fn execute(
     run: RunContext<'_>,
     args: &[String],
 ) -> Result<Option<(ExitStatus, String)>, String> {
-    let end = Subprocess::spawn(args, &[])?.wait_with_output(&[], run.max_output_bytes);
+    let exit = Subprocess::spawn(args, &[])?.wait_with_output(&[], run.max_output_bytes);
     // On timeout the future is dropped, which kills the process group.
-    run.deadline.within(end).await.transpose()
+    run.deadline.within(exit).await.transpose()
 }

@@ -7,10 +7,10 @@ use super::{RunContext, RunResult, passing};
 pub(super) async fn run(
     run: RunContext<'_>,
     target: &str,
-    security: Option<TlsOptions<'_>>,
+    tls_options: Option<TlsOptions<'_>>,
 ) -> RunResult {
     let parsed = parse_target(target)?;
     let on_timeout = |limit| format!("tls: no handshake with {parsed} within {limit:?}");
-    run.connect(&parsed, security, on_timeout).await?;
+    run.connect(&parsed, tls_options, on_timeout).await?;
     Ok(passing(format!("TCP connect {target}: Success")))
 }

@@ -71,39 +71,39 @@ impl CheckTls {
         &self,
         stream: TcpStream,
         host: &str,
-        security: TlsOptions<'_>,
+        options: TlsOptions<'_>,
     ) -> Result<TlsStream<TcpStream>, String> {
-        let name = match security.server_name {
+        let name = match options.server_name {
             "" => host,
             name => name,
         };
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| format!("tls: server name {name:?}: {error}"))?;
-        let connector = TlsConnector::from(self.config(security)?);
+        let connector = TlsConnector::from(self.config(options)?);
         let stream = connector
             .connect(name, stream)
             .await
             .map_err(|error| format!("tls: {}", explain_handshake_error(&error)))?;
-        let agreed = stream.get_ref().1.alpn_protocol();
+        let negotiated = stream.get_ref().1.alpn_protocol();
         // HTTP/2 over TLS must be negotiated by ALPN (RFC 9113 §3.2).
-        if security.protocol == Alpn::Http2 && agreed != Some(b"h2") {
+        if options.protocol == Alpn::Http2 && negotiated != Some(b"h2") {
             return Err("tls: the server does not speak HTTP/2".to_owned());
         }
         Ok(stream)
     }
 
-    fn config(&self, security: TlsOptions<'_>) -> Result<Arc<ClientConfig>, String> {
-        let cell = &self.configs[security.protocol as usize][usize::from(security.skip_verify)];
+    fn config(&self, options: TlsOptions<'_>) -> Result<Arc<ClientConfig>, String> {
+        let cell = &self.configs[options.protocol as usize][usize::from(options.skip_verify)];
         if let Some(config) = cell.get() {
             return Ok(Arc::clone(config));
         }
         // Build outside the cell, so that a failure is not cached and the next run retries.
-        let config = self.build(security)?;
+        let config = self.build(options)?;
         Ok(Arc::clone(cell.get_or_init(|| Arc::new(config))))
     }
 
-    fn build(&self, security: TlsOptions<'_>) -> Result<ClientConfig, String> {
-        let trust = if security.skip_verify {
+    fn build(&self, options: TlsOptions<'_>) -> Result<ClientConfig, String> {
+        let trust = if options.skip_verify {
             Trust::AnyCertificate
         } else {
             Trust::Named(Arc::new(self.root_store()?))
@@ -111,7 +111,7 @@ impl CheckTls {
         let mut config = trust
             .client_config(None)
             .map_err(|error| format!("tls: {error}"))?;
-        config.alpn_protocols = match security.protocol {
+        config.alpn_protocols = match options.protocol {
             Alpn::Any => Vec::new(),
             Alpn::Http1 => vec![b"http/1.1".to_vec()],
             Alpn::Http2 => vec![b"h2".to_vec()],

@@ -105,7 +105,7 @@ impl ForegroundProcess {
             StdinMode::Piped => Stdio::piped(),
         });
         let child = Signals::spawn(&mut command)?;
-        let mut program = Self {
+        let mut process = Self {
             group: ProcessGroup::led_by(child.id()),
             policy,
             stdin: child.stdin,
@@ -115,14 +115,14 @@ impl ForegroundProcess {
             watchdog: None,
         };
         if input == StdinMode::Inherited && io::stdin().is_terminal() {
-            program.lend_terminal();
+            process.lend_terminal();
         }
         // The kernel kills all processes of a container when PID 1 exits. An image without a shell
         // has to do without the watchdog.
         if std::process::id() != 1 {
-            program.watchdog = spawn_watchdog(program.group).ok().flatten();
+            process.watchdog = spawn_watchdog(process.group).ok().flatten();
         }
-        Ok(program)
+        Ok(process)
     }
 
     /// Returns the child's process ID.
@@ -140,11 +140,11 @@ impl ForegroundProcess {
     pub async fn wait(&mut self, signals: &mut Signals) -> WaitOutcome {
         loop {
             // Reap before waiting, since the child may have changed state before this call.
-            let stop = self.reap();
+            let stop_signal = self.reap();
             if let Some(status) = self.status {
                 return self.finish(status).await;
             }
-            if stop.is_some_and(|signal| !self.resume(signal)) {
+            if stop_signal.is_some_and(|signal| !self.resume(signal)) {
                 return WaitOutcome::NeedsTerminal;
             }
             // The terminal stops the whole group, but a leader such as `timeout` ignores that.
@@ -238,18 +238,18 @@ impl ForegroundProcess {
     /// Reaps all exited children, including adopted orphans. Returns the signal that stopped the
     /// child, if any.
     fn reap(&mut self) -> Option<Signal> {
-        let mut stop = None;
+        let mut stop_signal = None;
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
             if pid.as_raw_pid() != self.id() {
                 continue;
             }
             let status = ExitStatus::from_raw(status.as_raw());
             match status.stopped_signal() {
-                Some(number) => stop = Signal::try_from(number).ok(),
+                Some(number) => stop_signal = Signal::try_from(number).ok(),
                 None => self.status = Some(status),
             }
         }
-        stop
+        stop_signal
     }
 
     /// Resumes a child that `signal` stopped. Returns `false` if that is not possible.

@@ -82,7 +82,9 @@ pub enum ProcessEvent {
 
 /// Returns the arguments that run `script` in the user's shell.
 pub fn shell_command(script: &str) -> Vec<String> {
-    let shell = std::env::var("SHELL").ok().filter(|it| !it.is_empty());
+    let shell = std::env::var("SHELL")
+        .ok()
+        .filter(|error| !error.is_empty());
     let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
     vec![shell, "-c".to_owned(), script.to_owned()]
 }
@@ -152,7 +154,7 @@ impl Subprocess {
                 drop(stdin.write_all(input).await);
             }
         };
-        let end = async {
+        let collect_output = async {
             let mut tail = TailBuffer::new(max_bytes);
             loop {
                 match self.next_event().await? {
@@ -162,7 +164,7 @@ impl Subprocess {
             }
         };
         // Write and read concurrently: a child that fills its output pipe stops reading its input.
-        drive(end, feed).await
+        drive(collect_output, feed).await
     }
 
     /// Closes stdin and waits for the next event. Cancel-safe.
@@ -180,7 +182,7 @@ impl Subprocess {
             tokio::select! {
                 biased;
                 exited = self.child.wait() => {
-                    let status = exited.map_err(|it| format!("cannot wait for the program: {it}"))?;
+                    let status = exited.map_err(|error| format!("cannot wait for the program: {error}"))?;
                     self.reads_after_exit += 1;
                     // Read directly: the runtime may not have seen yet that the pipe is readable.
                     match unistd::read(&*pipe, &mut buffer) {

@@ -68,8 +68,9 @@ impl Signals {
     pub(super) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
             let mut listeners = self.0.iter_mut();
-            let caught = listeners
-                .find_map(|(signal, it)| it.poll_recv(context).is_ready().then_some(*signal));
+            let caught = listeners.find_map(|(signal, listener)| {
+                listener.poll_recv(context).is_ready().then_some(*signal)
+            });
             caught.map_or(Poll::Pending, Poll::Ready)
         })
         .await

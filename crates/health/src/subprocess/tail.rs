@@ -47,8 +47,8 @@ impl TailBuffer {
         if is_complete {
             return end;
         }
-        let (kept, total) = (self.buffer.len(), self.total);
-        format!("Captured {kept} of {total} bytes\n...\n{end}")
+        let (captured, total) = (self.buffer.len(), self.total);
+        format!("Captured {captured} of {total} bytes\n...\n{end}")
     }
 
     fn trim(&mut self) {

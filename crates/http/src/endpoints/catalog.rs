@@ -59,14 +59,14 @@ async fn register(
     body: Result<RawBody, ApiError>,
 ) -> Result<Json<bool>, ApiError> {
     // The body is decoded inside the rejection log, so that unreadable requests are logged too.
-    let register = |body| put_entries(&app, context, body);
+    let register = |body| apply_registration(&app, context, body);
     let registered =
         app.rejection_log
             .run_registration("registration of node", caller, body, register);
     registered.await
 }
 
-async fn put_entries(
+async fn apply_registration(
     app: &SharedApp,
     mut context: RequestContext,
     body: RegisterRequest<'static>,
@@ -196,14 +196,14 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: `NodeServiceList`.
 async fn node_services(get: Get) -> Result<Response, ApiError> {
-    let answer = get.serve_with::<NodeServiceList>(&get.node_request()?, |mut rows| {
+    let response = get.serve_with::<NodeServiceList>(&get.node_request()?, |mut rows| {
         let mut list = rows.next().unwrap_or_default();
         if list.node.is_some() {
             list.services.get_or_insert_default();
         }
         json::to_vec(&list)
     });
-    answer.await
+    response.await
 }
 
 impl ApiBody for RegisterRequest<'_> {
@@ -293,18 +293,18 @@ mod tests {
     #[test]
     fn misspelt_field_is_reported_but_consul_field_is_not() {
         let skipped = |body: &str| {
-            let noted = decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes());
-            noted.unwrap().1
+            let decoded = decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes());
+            decoded.unwrap().1
         };
         let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
         assert_eq!(
             skipped(misspelt).as_deref(),
             Some("Service.Prot (did you mean Port?)")
         );
-        let read_before = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
+        let consul_fields = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
             "Connect":{},"CreateIndex":7},"Checks":[{"Name":"c","ServiceTags":[],"Type":"http",
             "Definition":{"HTTP":"http://a/","Body":""}}]}"#;
-        assert_eq!(skipped(read_before), None);
+        assert_eq!(skipped(consul_fields), None);
     }
 
     #[test]

@@ -44,16 +44,17 @@ async fn services(get: Get) -> Result<Response, ApiError> {
         options: get.datacenter_request()?.options,
         ..ServiceDumpRequest::default()
     };
-    let answer = get.serve_with::<ServiceDump>(&request, |it| json::list(ServiceSummary::all(it)));
-    answer.await.map(without_consistency)
+    let result =
+        get.serve_with::<ServiceDump>(&request, |row| json::list(ServiceSummary::all(row)));
+    result.await.map(without_consistency)
 }
 
 /// `GET /v1/internal/ui/nodes?filter`: Lists all nodes with their services and checks.
 ///
 /// Answer: list of `NodeInfo`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
-    let answer = get.serve::<NodeDump>(&get.datacenter_request()?).await;
-    answer.map(without_consistency)
+    let result = get.serve::<NodeDump>(&get.datacenter_request()?).await;
+    result.map(without_consistency)
 }
 
 /// `GET /v1/internal/ui/node/:node`: Returns a node with its services and checks.
@@ -63,12 +64,12 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 /// # Errors
 /// 404: there is no such node; the response still has an index.
 async fn node(get: Get) -> Result<Response, ApiError> {
-    let answer = get.read::<NodeInfo>(&get.node_request()?).await?;
+    let result = get.read::<NodeInfo>(&get.node_request()?).await?;
     let encode = |mut rows: RowIter<'_, NodeInfo>| match rows.next() {
         Some(row) => json::to_vec(&row).map(json::body_response),
         None => Ok(StatusCode::NOT_FOUND.into_response()),
     };
-    get.respond(answer, encode).await.map(without_consistency)
+    get.respond(result, encode).await.map(without_consistency)
 }
 
 /// `GET /v1/internal/ui/catalog-overview`: Counts nodes, instances and checks by status.
@@ -76,9 +77,10 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 /// Answer: `CatalogSummary`.
 async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
     let request = DatacenterRequest::default();
-    let answer =
-        get.serve_with::<NodeDump>(&request, |it| json::to_vec(&CatalogSummary::from_nodes(it)));
-    answer.await.map(without_consistency)
+    let result = get.serve_with::<NodeDump>(&request, |row| {
+        json::to_vec(&CatalogSummary::from_nodes(row))
+    });
+    result.await.map(without_consistency)
 }
 
 /// `GET /v1/internal/ui/overview`: Reports what is down, why and since when, and whether there is a
@@ -108,12 +110,12 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
             );
         }
     }
-    let answer = get
+    let result = get
         .read::<GetOverview>(&DatacenterRequest::default())
         .await?;
     // The row borrows from the state, which must not be held during calls to other servers.
-    let meta = answer.meta;
-    let row = answer.encode(&app.encode_limiter, |mut rows| {
+    let meta = result.meta;
+    let row = result.encode(&app.encode_limiter, |mut rows| {
         encode(&rows.next().unwrap_or_default())
     });
     let row = row.await.map_err(ApiError::from_read)?;
@@ -126,11 +128,11 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     let voters = app.api.voters(context, &members).await?;
     let failed = members.iter().filter(|member| {
         // The WAN pool also contains the servers of other datacenters.
-        let is_here = member
+        let is_in_datacenter = member
             .tags
             .get("dc")
             .is_some_and(|it| it == datacenter.as_str());
-        is_here && member.status == MemberStatus::Failed
+        is_in_datacenter && member.status == MemberStatus::Failed
     });
     respond(&overview.with_voters(voters, failed.count() as u64), meta)
 }
@@ -175,11 +177,11 @@ async fn locks(get: Get) -> Result<Response, ApiError> {
 ///
 /// Answer: list of `Change`.
 async fn history(get: Get) -> Result<Response, ApiError> {
-    let text = |name| get.query.get(name).unwrap_or_default().into();
+    let param = |name| get.query.get(name).unwrap_or_default().into();
     let request = HistoryRequest {
-        service: text("service"),
-        node: text("node"),
-        kind: text("kind"),
+        service: param("service"),
+        node: param("node"),
+        kind: param("kind"),
         since: get.query.number("since")?,
         until: get.query.number("until")?,
         limit: get.query.number("limit")?,

@@ -6,7 +6,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use herald_api::methods::coordinate::{
-    CoordinateUpdate, DatacenterRecord, GetNode, ListDatacenters, ListNodes, LocationError, Update,
+    CoordinateUpdate, CoordinateUpdateError, DatacenterRecord, GetNode, ListDatacenters, ListNodes,
+    Update,
 };
 use herald_base::document::{Dialect, Fields};
 
@@ -88,17 +89,17 @@ fn has_segment(query: &Query) -> Result<bool, ApiError> {
     Ok(query.get_non_empty("segment").is_some())
 }
 
-impl From<LocationError> for ApiError {
-    fn from(error: LocationError) -> Self {
+impl From<CoordinateUpdateError> for ApiError {
+    fn from(error: CoordinateUpdateError) -> Self {
         let text = error.to_string();
         match error {
             // Clients expect Consul's status here.
-            LocationError::Coordinate(_) => Self::internal(text),
-            LocationError::NoNode
-            | LocationError::Name(_)
-            | LocationError::Segment { .. }
-            | LocationError::NoCoordinate
-            | LocationError::NoPathToDatacenter => Self::bad_request(text),
+            CoordinateUpdateError::Coordinate(_) => Self::internal(text),
+            CoordinateUpdateError::NoNode
+            | CoordinateUpdateError::Name(_)
+            | CoordinateUpdateError::Segment { .. }
+            | CoordinateUpdateError::NoCoordinate
+            | CoordinateUpdateError::NoPathToDatacenter => Self::bad_request(text),
         }
     }
 }
@@ -137,9 +138,9 @@ mod tests {
     use herald_types::Coordinate;
 
     fn parse_update(text: &str) -> Result<NodeCoordinate, (u16, String)> {
-        let refused = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
-        let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(refused)?;
-        let checked = body.validate().map_err(ApiError::from).map_err(refused)?;
+        let to_pair = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
+        let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(to_pair)?;
+        let checked = body.validate().map_err(ApiError::from).map_err(to_pair)?;
         Ok(checked.1)
     }
 

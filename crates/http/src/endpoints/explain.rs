@@ -61,8 +61,8 @@ async fn explain(
     // Only a client agent tracks known servers; a server's catalog already has the timestamps.
     if app.api.known_servers().is_some() {
         // The timestamps are optional: explaining must also work while no server responds.
-        let added = add_check_times(&app, context, &mut explanation);
-        drop(tokio::time::timeout(CHECK_TIMES_TIMEOUT, added).await);
+        let annotate = add_check_times(&app, context, &mut explanation);
+        drop(tokio::time::timeout(CHECK_TIMES_TIMEOUT, annotate).await);
     }
     Ok(Json(explanation).into_response())
 }

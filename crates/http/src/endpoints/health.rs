@@ -50,12 +50,12 @@ async fn checks(get: Get) -> Result<Response, ApiError> {
 /// Answer: list of `HealthCheck`.
 async fn state(get: Get) -> Result<Response, ApiError> {
     // Reuse the common parsing of `filter`, `near` and `node-meta`.
-    let all = get.datacenter_request()?;
+    let common = get.datacenter_request()?;
     let request = StateRequest {
         state: get.required_tail("check state")?.into(),
-        node_meta: all.node_meta,
-        source: all.source,
-        options: all.options,
+        node_meta: common.node_meta,
+        source: common.source,
+        options: common.options,
         ..StateRequest::default()
     };
     get.serve::<ChecksInState>(&request).await

@@ -171,10 +171,10 @@ async fn list(
         .query_keyring(token, &KeyOperation::List, query_options(&query)?)
         .await?;
     // Only local failures fail the request. Remote ones are reported in `Error`.
-    let own = results.partition_point(|it| it.datacenter == *app.api.datacenter());
-    require_success(&results[..own], false)?;
-    let view: Vec<_> = results.iter().map(PoolResponse::new).collect();
-    Ok(Json(view).into_response())
+    let local_count = results.partition_point(|pool| pool.datacenter == *app.api.datacenter());
+    require_success(&results[..local_count], false)?;
+    let pools: Vec<_> = results.iter().map(PoolResponse::new).collect();
+    Ok(Json(pools).into_response())
 }
 
 /// `POST /v1/operator/keyring?relay-factor`: Installs a gossip key on all members.
@@ -242,7 +242,7 @@ impl App {
         // Across datacenters, the operator needs to know where a failed change did take effect.
         let has_remote = results
             .iter()
-            .any(|it| it.datacenter != *self.api.datacenter());
+            .any(|pool| pool.datacenter != *self.api.datacenter());
         require_success(&results, has_remote)?;
         Ok(StatusCode::OK)
     }
@@ -281,7 +281,7 @@ fn require_success(results: &[PoolKeys], list_successes: bool) -> Result<(), Api
     let mut text = multi_error(&lines);
     let succeeded: Vec<_> = results
         .iter()
-        .filter(|it| it.error.is_none())
+        .filter(|pool| pool.error.is_none())
         .map(PoolKeys::pool_name)
         .collect();
     if list_successes && !succeeded.is_empty() {
@@ -306,8 +306,8 @@ mod tests {
     }
 
     fn to_json(results: &[PoolKeys]) -> String {
-        let view: Vec<_> = results.iter().map(PoolResponse::new).collect();
-        String::from_utf8(json::to_vec(&view).unwrap()).unwrap()
+        let pools: Vec<_> = results.iter().map(PoolResponse::new).collect();
+        String::from_utf8(json::to_vec(&pools).unwrap()).unwrap()
     }
 
     fn pool_keys(wan: bool, members: usize) -> PoolKeys {

@@ -26,14 +26,14 @@ use crate::routes::Routes;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
-    let one = routing::get(show).put(update).delete(delete);
+    let by_id = routing::get(show).put(update).delete(delete);
     routes
         .methods(
             "/v1/query",
             routing::get(list).post(create),
             "OPTIONS,GET,POST",
         )
-        .methods("/v1/query/{tail}", one, "OPTIONS,GET,PUT,DELETE")
+        .methods("/v1/query/{tail}", by_id, "OPTIONS,GET,PUT,DELETE")
         .read("/v1/query/{tail}/execute", execute)
         .read("/v1/query/{tail}/explain", explain)
 }

@@ -110,7 +110,8 @@ impl<'a> TargetGroup<'a> {
 /// drain is `critical`.
 fn health(row: &CheckServiceNode<'_>) -> &'static str {
     let mut checks = row.checks.iter().flatten();
-    if checks.any(|it| it.id == NODE_MAINTENANCE || it.id.starts_with(SERVICE_MAINTENANCE)) {
+    if checks.any(|check| check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE))
+    {
         Health::Maintenance.as_str()
     } else {
         row.status().as_str()

@@ -54,8 +54,8 @@ impl ApiBody for SessionBody {
     const READER: fn(&mut Fields<'_>) -> Self = |fields| {
         let checks: Option<Vec<_>> = fields.get("Checks");
         // An empty list in the legacy `Checks` field requests a session without any checks.
-        let usual = checks.as_ref().is_none_or(|it| !it.is_empty());
-        let usual = usual.then(|| vec![SERF_HEALTH.into()]);
+        let default_checks = checks.as_ref().is_none_or(|it| !it.is_empty());
+        let default_checks = default_checks.then(|| vec![SERF_HEALTH.into()]);
         let service_check = |field: &mut Field<'_>| {
             field.object(|fields| ServiceCheck {
                 id: fields.get("ID"),
@@ -71,7 +71,7 @@ impl ApiBody for SessionBody {
             ),
             behavior: fields.get("Behavior"),
             ttl: fields.get("TTL"),
-            node_checks: fields.get::<Option<_>>("NodeChecks").or(usual),
+            node_checks: fields.get::<Option<_>>("NodeChecks").or(default_checks),
             service_checks: Some(fields.get_with("ServiceChecks", |it| it.list(service_check))),
             checks,
             ..SessionRecord::default()

@@ -65,12 +65,15 @@ fn documented_operations_match_routes() {
         let path = path.replace("{*", "{");
         served.extend(methods.map(|method| format!("{method} {path}")));
     }
-    let described = Operation::all().into_iter().map(|it| {
-        let tail = it.variable.map_or("", |_| "{tail}");
-        format!("{} {}{tail}{}", it.method, it.prefix, it.suffix)
+    let documented = Operation::all().into_iter().map(|operation| {
+        let tail = operation.variable.map_or("", |_| "{tail}");
+        format!(
+            "{} {}{tail}{}",
+            operation.method, operation.prefix, operation.suffix
+        )
     });
-    let described: BTreeSet<_> = described.collect();
-    let mismatched = served.symmetric_difference(&described).collect_vec();
+    let documented: BTreeSet<_> = documented.collect();
+    let mismatched = served.symmetric_difference(&documented).collect_vec();
     assert!(
         mismatched.is_empty(),
         "only routed or only described: {mismatched:?}"
@@ -78,7 +81,7 @@ fn documented_operations_match_routes() {
 }
 
 #[test]
-fn the_openapi_reference_is_current() {
+fn openapi_reference_is_current() {
     let named = schemas::named();
     let mut paths = json!({});
     for operation in Operation::all() {
@@ -106,12 +109,12 @@ fn the_openapi_reference_is_current() {
 }
 
 #[test]
-fn the_http_reference_is_current() {
+fn http_reference_is_current() {
     let rows =
         |text| pairs(text).map(|(name, description)| [format!("`{name}`"), description.into()]);
-    let operations = Operation::all().into_iter().map(|it| {
-        let path = format!("`{}`", it.path());
-        [it.method, path, it.summary]
+    let operations = Operation::all().into_iter().map(|operation| {
+        let path = format!("`{}`", operation.path());
+        [operation.method, path, operation.summary]
     });
     let parts = [
         (
@@ -174,7 +177,7 @@ fn describe(operation: &Operation, named: &Named) -> Json {
     let path = operation.path().replace(['{', '}'], "");
     // Skip the empty segment and `v1`. The next one is the group, which becomes the tag.
     let words = path.split('/').skip(2).collect_vec();
-    let mut described = json!({
+    let mut documented = json!({
         "operationId": format!("{}-{}", operation.method.to_lowercase(), words.join("-")),
         "tags": [words[0]],
         "summary": operation.summary,
@@ -182,21 +185,21 @@ fn describe(operation: &Operation, named: &Named) -> Json {
         "responses": responses(operation, named),
     });
     if !operation.details.is_empty() {
-        described["description"] = operation.details.join("\n\n").into();
+        documented["description"] = operation.details.join("\n\n").into();
     }
     if let Some(kind) = &operation.body {
         let content = schemas::content(kind, named);
         // A raw body, such as a KV value, may be empty.
-        described["requestBody"] = json!({"content": content, "required": kind != "bytes"});
+        documented["requestBody"] = json!({"content": content, "required": kind != "bytes"});
     }
-    described
+    documented
 }
 
 fn parameters(operation: &Operation) -> Vec<Json> {
     let variable = operation.variable.iter().map(
         |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
     );
-    let own = items(operation).filter(|(name, _)| !is_header(name));
+    let specific = items(operation).filter(|(name, _)| !is_header(name));
     let read_parameters = READ_PARAMETERS
         .into_iter()
         .filter(|_| operation.reads_state);
@@ -215,8 +218,8 @@ fn parameters(operation: &Operation) -> Vec<Json> {
         assert!(is_known, "{name} is not among the shared parameters");
         json!({"$ref": format!("#/components/parameters/{name}")})
     });
-    let own = own.map(|(name, description)| parameter(name, description));
-    variable.chain(own).chain(shared).collect()
+    let specific = specific.map(|(name, description)| parameter(name, description));
+    variable.chain(specific).chain(shared).collect()
 }
 
 fn responses(operation: &Operation, named: &Named) -> Json {

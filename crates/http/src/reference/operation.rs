@@ -103,7 +103,7 @@ impl Operation {
             match paragraph.split_once(' ') {
                 Some(("-", item)) => operation.items.push(item.to_owned()),
                 Some(("Body:", body)) => operation.body = kind(body),
-                Some(("Answer:", answer)) => operation.response = kind(answer),
+                Some(("Answer:", response)) => operation.response = kind(response),
                 _ => operation.details.push(paragraph),
             }
         }

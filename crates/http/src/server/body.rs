@@ -130,8 +130,8 @@ async fn collect(
         };
         if bytes.len() + data.len() > limits.max_bytes {
             metrics.record_limit_hit(Limit::Body);
-            let found = format!("more than {}", limits.max_bytes);
-            return Err(too_large(&found, limits.max_bytes));
+            let actual_size = format!("more than {}", limits.max_bytes);
+            return Err(too_large(&actual_size, limits.max_bytes));
         }
         // Fail rather than wait: requests that each hold part of the budget could block each other.
         reserve(&mut permit, budget, data.len()).ok_or_else(|| {
@@ -161,7 +161,7 @@ fn reserve(
 }
 
 /// Builds the 413 error in Consul's wording. Terraform splits its state when it sees `too large`.
-fn too_large(found: &str, max_bytes: usize) -> ApiError {
-    let text = format!("Request body({found} bytes) too large, max size: {max_bytes} bytes.");
+fn too_large(actual_size: &str, max_bytes: usize) -> ApiError {
+    let text = format!("Request body({actual_size} bytes) too large, max size: {max_bytes} bytes.");
     ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).with_connection_close()
 }

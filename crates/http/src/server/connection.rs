@@ -257,7 +257,7 @@ impl<S> TimeoutStream<S> {
         };
         // Restart only when the phase changes, so that a trickling client cannot extend its time.
         let timer = match &mut self.read_timer {
-            Some((set_in, timer)) if *set_in == phase => timer,
+            Some((timer_phase, timer)) if *timer_phase == phase => timer,
             timer => &mut timer.insert((phase, sleep(duration))).1,
         };
         std::task::ready!(timer.as_mut().poll(context));
@@ -470,11 +470,11 @@ mod tests {
         assert!(server.read(&mut [0]).await.is_err());
         let (mut reader, mut text) = (client, String::new());
         let read = async { reader.read_to_string(&mut text).await };
-        let say = async {
+        let send = async {
             server.send_timeout_response().await;
             drop(server);
         };
-        let (read, ()) = tokio::join!(read, say);
+        let (read, ()) = tokio::join!(read, send);
         read.unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 408 "), "{head}");

@@ -211,14 +211,14 @@ mod tests {
             assert_eq!(status([10, 0, 0, 1], "/", &[host]), 200, "{host}");
         }
         let request = Request::get("/").header(HOST, "evil.example");
-        let refused = hosts().check(&request.body(()).unwrap(), LOOPBACK.into());
-        let text = refused.unwrap_err().text().to_owned();
+        let result = hosts().check(&request.body(()).unwrap(), LOOPBACK.into());
+        let text = result.unwrap_err().text().to_owned();
         assert!(text.contains("http_config.allowed_hosts"), "{text}");
     }
 
     #[test]
     fn ip_addresses_and_trusted_names_are_allowed_on_loopback() {
-        let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
         for host in [
             "",
             "localhost",
@@ -230,7 +230,7 @@ mod tests {
             "[::1]:8500",
             "10.1.2.3",
             "Consul.Example.com:443",
-            own.trim(),
+            hostname.trim(),
         ] {
             assert_eq!(status(LOOPBACK, "/", &[host]), 200, "{host}");
         }

@@ -47,10 +47,10 @@ impl LocalHostnames {
         let now = clock::now();
         let mut cache = self.cache.lock();
         let (_, names) = match &mut *cache {
-            Some(known) if now - known.0 < CACHE_TTL => known,
+            Some(cached) if now - cached.0 < CACHE_TTL => cached,
             // Loading under the lock makes concurrent requests wait, rather than each read the
             // file.
-            old => old.insert((now, self.load())),
+            expired => expired.insert((now, self.load())),
         };
         names.contains(name)
     }
@@ -80,7 +80,7 @@ fn local_names(hosts_file: &str) -> impl Iterator<Item = String> {
         // Long hosts files mostly repeat one address, so reuse the previous result.
         let is_local = match (ip, last) {
             (None, _) => false,
-            (Some(ip), Some((known, is_local))) if ip == known => is_local,
+            (Some(ip), Some((cached, is_local))) if ip == cached => is_local,
             (Some(ip), _) => {
                 let is_local = is_local_address(ip);
                 last = Some((ip, is_local));

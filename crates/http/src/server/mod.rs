@@ -145,15 +145,15 @@ impl Server {
     fn admit(self: &Arc<Self>, stream: TcpStream, client: SocketAddr) {
         self.metrics.record_accepted();
         match self.clients.try_acquire(client.ip()) {
-            Ok(place) => {
-                let place = OpenConnection {
+            Ok(connection) => {
+                let connection = OpenConnection {
                     server: Arc::clone(self),
-                    _permit: place,
+                    _permit: connection,
                 };
                 self.metrics.open_connections.inc();
                 // The connection handles shutdown itself, so that a response in flight is still
                 // sent.
-                self.tasks.spawn_draining(place.run(stream, client));
+                self.tasks.spawn_draining(connection.run(stream, client));
             }
             Err(LimitReached::All) => self.reject(stream, client.ip(), Limit::Connections),
             Err(LimitReached::Client) => self.reject(stream, client.ip(), Limit::ClientConnections),
@@ -254,17 +254,17 @@ impl OpenConnection {
             .serve_connection(TokioIo::new(timed_stream), service);
         // Poll without shutdown, so that the stream can be taken back for a 408 or a lingering
         // close.
-        let ended = tokio::select! {
+        let outcome = tokio::select! {
             result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
             () = server.stopping.cancelled() => None,
         };
-        let result = if let Some(result) = ended {
+        let result = if let Some(result) = outcome {
             result
         } else {
             // The agent is stopping: give the request in flight a grace period.
             Pin::new(&mut connection).graceful_shutdown();
-            let rest = poll_fn(|context| connection.poll_without_shutdown(context));
-            match tokio::time::timeout(server.config.drain_timeout, rest).await {
+            let remaining = poll_fn(|context| connection.poll_without_shutdown(context));
+            match tokio::time::timeout(server.config.drain_timeout, remaining).await {
                 Ok(result) => result,
                 Err(_) => return,
             }
@@ -295,7 +295,7 @@ async fn handle_request(
 ) -> Response<Body> {
     let timer = metrics::RequestTimer::start(request.method(), request.uri());
     // Take a second handle to the body now, because the router consumes the request.
-    let (rest, is_read) = (request.body().share(), request.method().is_safe());
+    let (remaining, is_read) = (request.body().share(), request.method().is_safe());
     let mut response = if let Err(error) = server.host_policy.check(&request, local) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
@@ -317,9 +317,9 @@ async fn handle_request(
     server
         .metrics
         .record_response(timer, response.status().as_u16());
-    let closes = response.headers().contains_key(CONNECTION);
+    let is_closing = response.headers().contains_key(CONNECTION);
     // The connection can be reused only if the rest of the request body is consumed.
-    if !closes && !body::discard(rest).await {
+    if !is_closing && !body::discard(remaining).await {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }

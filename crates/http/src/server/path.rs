@@ -20,18 +20,18 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
     if path == "/" || (path.starts_with('/') && segments.split('/').all(is_clean)) {
         return Cow::Borrowed(path);
     }
-    let mut kept: Vec<&str> = Vec::new();
+    let mut resolved: Vec<&str> = Vec::new();
     for segment in segments.split('/') {
         match dot_count(segment) {
             _ if segment.is_empty() => {}
-            0 => kept.push(segment),
+            0 => resolved.push(segment),
             1 => {}
             // At the root, `..` has nothing to remove and is dropped.
-            _ => drop(kept.pop()),
+            _ => drop(resolved.pop()),
         }
     }
     let mut cleaned = String::with_capacity(path.len());
-    for segment in &kept {
+    for segment in &resolved {
         cleaned.push('/');
         cleaned.push_str(segment);
     }

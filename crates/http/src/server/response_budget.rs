@@ -17,7 +17,7 @@ const MAX_EXEMPT_BYTES: usize = 64 * 1024;
 /// The memory budget shared by the responses of all connections.
 #[derive(Debug)]
 pub(crate) struct ResponseBudget {
-    shares: QuotaPool,
+    quotas: QuotaPool,
     max_client_bytes: usize,
 }
 
@@ -43,7 +43,7 @@ impl ResponseBudget {
     pub(crate) fn new(max_bytes: usize) -> Self {
         let max_client_bytes = max_bytes / 2;
         Self {
-            shares: QuotaPool::new(max_bytes, max_client_bytes),
+            quotas: QuotaPool::new(max_bytes, max_client_bytes),
             max_client_bytes,
         }
     }
@@ -66,7 +66,7 @@ impl ResponseBudget {
             return Ok(response);
         }
         let reservation = self
-            .shares
+            .quotas
             .for_address(client)
             .try_reserve(length.min(self.max_client_bytes));
         let reservation = reservation.ok_or_else(|| {

@@ -141,10 +141,10 @@ fn check_peers(
     others: &[GossipServer],
     responses: &BTreeMap<ServerId, PeerState>,
 ) -> Option<Decision> {
-    let find_in_state = |answer| {
+    let find_in_state = |state| {
         others
             .iter()
-            .find(|it| responses.get(&it.id) == Some(&answer))
+            .find(|it| responses.get(&it.id) == Some(&state))
     };
     if let Some(member) = find_in_state(PeerState::InCluster) {
         let name = &member.peer.name;
@@ -173,7 +173,7 @@ pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Ra
         return;
     }
     let driver = Driver {
-        own: local,
+        local: local,
         members,
         raft,
         discovery_deadline: clock::now() + DISCOVERY_TIME,
@@ -183,7 +183,7 @@ pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Ra
 }
 
 struct Driver<M> {
-    own: LocalServer,
+    local: LocalServer,
     members: M,
     raft: Raft,
     /// The time until which other servers may still appear.
@@ -244,7 +244,7 @@ impl<M: MemberSource> Driver<M> {
         loop {
             let discovering = clock::now() < self.discovery_deadline;
             match decide(
-                &self.own,
+                &self.local,
                 &members,
                 &self.raft.status(),
                 &responses,

@@ -2,13 +2,13 @@ use super::super::fixture::{as_consul, id, local_server, peer, server, with_stat
 use super::*;
 use herald_raft::Server;
 
-/// Returns the decision of a server without a cluster, once all peers have responded with `answer`.
-fn final_decision(own: &LocalServer, members: &[Member], answer: PeerState) -> Decision {
+/// Returns the decision of a server without a cluster, once all peers have responded with `response`.
+fn final_decision(local: &LocalServer, members: &[Member], response: PeerState) -> Decision {
     let mut responses = BTreeMap::new();
     loop {
-        match decide(own, members, &Status::default(), &responses, false) {
+        match decide(local, members, &Status::default(), &responses, false) {
             Decision::Query(id, _) => assert_eq!(
-                responses.insert(id, answer),
+                responses.insert(id, response),
                 None,
                 "each peer is queried once"
             ),
@@ -31,26 +31,26 @@ fn assert_waits_for(decision: &Decision, text: &str) {
 
 #[test]
 fn bootstrap_server_starts_cluster_immediately() {
-    let own = LocalServer {
+    let local = LocalServer {
         bootstrap: true,
         ..local_server(2, 0)
     };
     assert_eq!(
-        decide(&own, &[], &Status::default(), &BTreeMap::new(), true),
+        decide(&local, &[], &Status::default(), &BTreeMap::new(), true),
         bootstrap_with(&[2])
     );
 }
 
 #[test]
 fn bootstrap_server_first_looks_for_join_targets() {
-    let own = LocalServer {
+    let local = LocalServer {
         bootstrap: true,
         has_join_addresses: true,
         ..local_server(1, 0)
     };
     let early = |members: &[Member], responses, early| {
         let responses = BTreeMap::from([(id(2), responses)]);
-        decide(&own, members, &Status::default(), &responses, early)
+        decide(&local, members, &Status::default(), &responses, early)
     };
     assert_waits_for(&early(&[], PeerState::NoCluster, true), "join addresses");
     assert_eq!(
@@ -84,7 +84,7 @@ fn server_with_log_never_bootstraps() {
         }],
         ..Status::default()
     };
-    for own in [
+    for local in [
         local_server(1, 1),
         local_server(1, 3),
         LocalServer {
@@ -94,7 +94,7 @@ fn server_with_log_never_bootstraps() {
     ] {
         let members = [server(2, 3), server(3, 3)];
         assert_eq!(
-            decide(&own, &members, &status, &BTreeMap::new(), false),
+            decide(&local, &members, &status, &BTreeMap::new(), false),
             Decision::AlreadyMember
         );
     }

@@ -111,16 +111,16 @@ impl<M: MemberSource> Duty for Reconciler<M> {
         loop {
             // Mark as seen first, so that a change during the round triggers another one.
             changes.borrow_and_update();
-            let (shortest, longest) = match self.reconcile(clock::now() >= reap_from).await {
+            let (min_delay, max_delay) = match self.reconcile(clock::now() >= reap_from).await {
                 Ok(removed) => {
                     backoff = MIN_BACKOFF;
-                    let longest = match (self.isolation.is_active(), removed) {
+                    let max_delay = match (self.isolation.is_active(), removed) {
                         _ if !self.unconfirmed.is_empty() => VERIFY_INTERVAL,
                         (true, _) => ISOLATED_INTERVAL,
                         (_, true) => RECHECK_AFTER_REMOVAL,
                         _ => self.config.interval,
                     };
-                    (MIN_ROUND_INTERVAL, longest.min(self.config.interval))
+                    (MIN_ROUND_INTERVAL, max_delay.min(self.config.interval))
                 }
                 Err(error) => {
                     let delay = backoff;
@@ -131,9 +131,9 @@ impl<M: MemberSource> Duty for Reconciler<M> {
                     (MIN_BACKOFF, delay)
                 }
             };
-            let until = clock::now() + longest;
+            let until = clock::now() + max_delay;
             // Always wait the minimum, so that a burst of changes is handled in one round.
-            tokio::time::sleep(shortest).await;
+            tokio::time::sleep(min_delay).await;
             tokio::select! {
                 () = tokio::time::sleep_until(until) => {}
                 () = changed(&mut changes) => {}
@@ -256,7 +256,7 @@ impl<M: MemberSource> Reconciler<M> {
         };
         Ok(match self.raft.propose(&context, command).await? {
             Outcome::Applied { .. } => None,
-            Outcome::Refused(refusal) => Some(refusal),
+            Outcome::Refused(reason) => Some(reason),
         })
     }
 }
@@ -314,7 +314,7 @@ fn same_node(left: &Operation, right: &Operation) -> bool {
 fn target_node(operation: &Operation) -> Option<&NodeName> {
     match operation {
         Operation::Register(registration) => Some(&registration.node.name),
-        Operation::Deregister(what) => Some(what.node()),
+        Operation::Deregister(deregistration) => Some(deregistration.node()),
         Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => None,
     }
 }

@@ -134,26 +134,26 @@ fn deregistration(name: &str) -> Operation {
 async fn catalog_follows_member_changes() {
     let member = client("c1");
     let pool = FakePool::new(&[]);
-    let running = start_leader(NEVER, &pool).await;
+    let leader = start_leader(NEVER, &pool).await;
     pool.set_members(std::slice::from_ref(&member));
-    let passing = |running: &TestLeader| running.status("c1") == Some(Status::Passing);
-    running.eventually(passing).await;
+    let passing = |leader: &TestLeader| leader.status("c1") == Some(Status::Passing);
+    leader.eventually(passing).await;
     let failed = Member {
         status: MemberStatus::Failed,
         ..member.clone()
     };
     pool.set_members(&[failed]);
-    let critical = |running: &TestLeader| running.status("c1") == Some(Status::Critical);
-    running.eventually(critical).await;
+    let critical = |leader: &TestLeader| leader.status("c1") == Some(Status::Critical);
+    leader.eventually(critical).await;
     let left = Member {
         status: MemberStatus::Left,
         ..member
     };
     pool.set_members(&[left]);
-    running
-        .eventually(|running| running.node("c1").is_none())
+    leader
+        .eventually(|leader| leader.node("c1").is_none())
         .await;
-    running.stop().await;
+    leader.stop().await;
 }
 
 fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
@@ -168,54 +168,48 @@ fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
 async fn gossiped_failure_is_ignored_while_member_responds() {
     let members = ["living", "dead"].map(client);
     let pool = FakePool::new(&members);
-    let running = start_leader(NEVER, &pool).await;
-    running.eventually(|it| it.node("dead").is_some()).await;
+    let leader = start_leader(NEVER, &pool).await;
+    leader.eventually(|it| it.node("dead").is_some()).await;
     pool.set_members(&with_status(&members, &[MemberStatus::Failed; 2]));
     let critical = |it: &TestLeader| it.status("dead") == Some(Status::Critical);
-    running.eventually(critical).await;
-    assert_eq!(running.status("living"), Some(Status::Passing));
-    running.stop().await;
+    leader.eventually(critical).await;
+    assert_eq!(leader.status("living"), Some(Status::Passing));
+    leader.stop().await;
 }
 
 #[tokio::test]
 async fn new_leader_verifies_earlier_gossip() {
     use MemberStatus::{Failed, Left};
     let members = ["living1", "living2", "dead", "gone"].map(client);
-    let running = start_leader(NEVER, &FakePool::new(&members)).await;
-    running.eventually(|it| it.node("gone").is_some()).await;
+    let leader = start_leader(NEVER, &FakePool::new(&members)).await;
+    leader.eventually(|it| it.node("gone").is_some()).await;
     let outdated = FakePool::new(&with_status(&members, &[Failed, Left, Failed, Left]));
-    let (reader, started) = (running.reader.clone(), clock::now());
-    start(
-        config(NEVER),
-        outdated,
-        reader,
-        &running.raft,
-        &running.tasks,
-    );
-    running
+    let (reader, started) = (leader.reader.clone(), clock::now());
+    start(config(NEVER), outdated, reader, &leader.raft, &leader.tasks);
+    leader
         .eventually(|it| it.status("dead") == Some(Status::Critical) && it.node("gone").is_none())
         .await;
     assert!(started.elapsed() >= Duration::from_secs(4));
     for name in ["living1", "living2"] {
-        assert_eq!(running.status(name), Some(Status::Passing));
+        assert_eq!(leader.status(name), Some(Status::Passing));
     }
-    running.stop().await;
+    leader.stop().await;
 }
 
 #[tokio::test]
 async fn periodic_round_repairs_outside_changes() {
     let pool = FakePool::new(&[client("c1")]);
-    let running = start_leader(Duration::from_millis(20), &pool).await;
-    running
-        .eventually(|running| running.node("c1").is_some())
+    let leader = start_leader(Duration::from_millis(20), &pool).await;
+    leader
+        .eventually(|leader| leader.node("c1").is_some())
         .await;
     let command = Command::new(0, vec![deregistration("c1")]);
     let context = RequestContext::default();
-    running.raft.propose(&context, command).await.unwrap();
-    running
-        .eventually(|running| running.node("c1").is_some())
+    leader.raft.propose(&context, command).await.unwrap();
+    leader
+        .eventually(|leader| leader.node("c1").is_some())
         .await;
-    running.stop().await;
+    leader.stop().await;
 }
 
 #[tokio::test]
@@ -223,46 +217,46 @@ async fn a_large_pool_takes_many_commands() {
     let names = (0..1_000).map(|number| format!("c{number}"));
     let members: Vec<_> = names.map(|name| client(&name)).collect();
     let pool = FakePool::new(&members);
-    let running = start_leader(NEVER, &pool).await;
-    running
-        .eventually(|running| running.node("c999").is_some())
+    let leader = start_leader(NEVER, &pool).await;
+    leader
+        .eventually(|leader| leader.node("c999").is_some())
         .await;
-    assert_eq!(running.reader.catalog().nodes().count(), 1_000);
+    assert_eq!(leader.reader.catalog().nodes().count(), 1_000);
     // The first is at index 2.
-    let commands = running.reader.applied().0 - 1;
+    let commands = leader.reader.applied().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));
-    running.stop().await;
+    leader.stop().await;
 }
 
 #[tokio::test]
 async fn nothing_is_proposed_where_nothing_differs() {
     let pool = FakePool::new(&[client("c1")]);
-    let running = start_leader(NEVER, &pool).await;
-    running
-        .eventually(|running| running.node("c1").is_some())
+    let leader = start_leader(NEVER, &pool).await;
+    leader
+        .eventually(|leader| leader.node("c1").is_some())
         .await;
-    let applied = running.reader.applied();
+    let applied = leader.reader.applied();
     // The second member's node proves that the previous round has run.
     let members = pool.members();
     pool.set_members(&members);
     let more: Vec<_> = members.iter().cloned().chain([client("c2")]).collect();
     pool.set_members(&more);
-    running
-        .eventually(|running| running.node("c2").is_some())
+    leader
+        .eventually(|leader| leader.node("c2").is_some())
         .await;
-    assert_eq!(running.reader.applied(), applied.next());
-    running.stop().await;
+    assert_eq!(leader.reader.applied(), applied.next());
+    leader.stop().await;
 }
 
 #[tokio::test]
 async fn rejection_for_one_node_does_not_block_others() {
     let pool = FakePool::new(&[]);
-    let running = start_leader(NEVER, &pool).await;
+    let leader = start_leader(NEVER, &pool).await;
     let reconciler = Reconciler::new(
         config(NEVER),
         pool,
-        running.reader.clone(),
-        running.raft.clone(),
+        leader.reader.clone(),
+        leader.raft.clone(),
     );
     let node = |name: &str, check: Option<&str>| {
         let of_service = check.map(|service| herald_types::Check {
@@ -286,9 +280,9 @@ async fn rejection_for_one_node_does_not_block_others() {
         "1 of 3 operations were rejected, the last one because: \
          failed inserting check: Missing service registration on node \"b\""
     );
-    assert!(running.node("a").is_some() && running.node("c").is_some());
-    assert!(running.node("b").is_none());
-    running.stop().await;
+    assert!(leader.node("a").is_some() && leader.node("c").is_some());
+    assert!(leader.node("b").is_none());
+    leader.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -328,12 +322,12 @@ impl MemberSource for CountingPool {
 
 #[tokio::test]
 async fn unknown_nodes_are_reaped_only_after_grace_period() {
-    let running = start_leader(NEVER, &FakePool::new(&[client("c1")])).await;
-    running
-        .eventually(|running| running.node("c1").is_some())
+    let leader = start_leader(NEVER, &FakePool::new(&[client("c1")])).await;
+    leader
+        .eventually(|leader| leader.node("c1").is_some())
         .await;
     let (members, config) = (FakePool::new(&[]), config(Duration::from_millis(20)));
-    let (reader, proposer) = (running.reader.clone(), running.raft.clone());
+    let (reader, proposer) = (leader.reader.clone(), leader.raft.clone());
     let mut reconciler = Reconciler::new(
         config.clone(),
         members.clone(),
@@ -341,19 +335,19 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
         proposer.clone(),
     );
     reconciler.reconcile(false).await.unwrap();
-    assert!(running.node("c1").is_some());
-    start(config, members, reader, &proposer, &running.tasks);
-    running
-        .eventually(|running| running.node("c1").is_none())
+    assert!(leader.node("c1").is_some());
+    start(config, members, reader, &proposer, &leader.tasks);
+    leader
+        .eventually(|leader| leader.node("c1").is_none())
         .await;
-    running.stop().await;
+    leader.stop().await;
 }
 
 /// Nodes copied from a Consul catalog also have `serfHealth`.
 #[tokio::test]
 async fn only_former_members_are_reaped() {
     let pool = FakePool::new(&[]);
-    let running = start_leader(Duration::from_millis(20), &pool).await;
+    let leader = start_leader(Duration::from_millis(20), &pool).await;
     let node = |name: &str| {
         Operation::Register(Box::new(catalog::Registration {
             node: Node {
@@ -367,12 +361,12 @@ async fn only_former_members_are_reaped() {
     };
     let command = Command::new(0, vec![node("copied"), node("c1")]);
     let context = RequestContext::default();
-    running.raft.propose(&context, command).await.unwrap();
-    running
-        .eventually(|running| running.node("c1").is_none())
+    leader.raft.propose(&context, command).await.unwrap();
+    leader
+        .eventually(|leader| leader.node("c1").is_none())
         .await;
-    assert!(running.node("copied").is_some());
-    running.stop().await;
+    assert!(leader.node("copied").is_some());
+    leader.stop().await;
 }
 
 #[test]
@@ -406,15 +400,15 @@ fn batches_are_bounded_but_never_split_a_node() {
 
 #[tokio::test(start_paused = true)]
 async fn isolation_outlasts_silence_by_grace_period() {
-    let mut cut_off = Isolation::default();
-    assert!(!cut_off.observe(false) && !cut_off.is_active());
-    assert!(cut_off.observe(true) && !cut_off.observe(true));
+    let mut isolation = Isolation::default();
+    assert!(!isolation.observe(false) && !isolation.is_active());
+    assert!(isolation.observe(true) && !isolation.observe(true));
     tokio::time::advance(Duration::from_secs(600)).await;
-    assert!(!cut_off.observe(true));
+    assert!(!isolation.observe(true));
     for (seconds, lasts) in [(0, true), (34, true), (1, false), (60, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
-        assert!(!cut_off.observe(false));
-        assert_eq!(cut_off.is_active(), lasts);
+        assert!(!isolation.observe(false));
+        assert_eq!(isolation.is_active(), lasts);
     }
-    assert!(cut_off.observe(true) && cut_off.is_active());
+    assert!(isolation.observe(true) && isolation.is_active());
 }

@@ -73,11 +73,11 @@ impl Verifier {
         for member in &due {
             pings.push(pool.answers_ping(member));
         }
-        for (member, has_answered) in due.iter().zip(join_all(pings).await) {
+        for (member, responded) in due.iter().zip(join_all(pings).await) {
             let ping = self.pings.entry(member.name.clone()).or_insert((now, 0));
-            *ping = (now, if has_answered { 0 } else { ping.1 + 1 });
+            *ping = (now, if responded { 0 } else { ping.1 + 1 });
             // Gossip was wrong about this member once, so one lost ping no longer confirms it.
-            if has_answered {
+            if responded {
                 self.distrusted.insert(member.name.clone());
             }
         }

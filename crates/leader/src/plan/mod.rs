@@ -169,8 +169,8 @@ impl Planner<'_> {
         let unknown = |entry: &&Arc<NodeEntry>| {
             let name = &entry.node.name;
             // A node without `serfHealth` is an external one, and is never reaped.
-            let has_health = entry.check(&self.alive.id).is_some();
-            has_health
+            let has_serf_health = entry.check(&self.alive.id).is_some();
+            has_serf_health
                 && !self.presences.contains_key(name)
                 && !self.is_renamed(entry)
                 && was_member(name)
@@ -228,19 +228,17 @@ impl Planner<'_> {
             operations.extend(self.take_over(entry, member, id));
             return;
         }
-        let wanted = service(member);
-        let id_of_service = SERVERS_SERVICE
+        let desired = service(member);
+        let service_id = SERVERS_SERVICE
             .parse()
             .expect("the constant is a valid service ID");
-        let stored = entry
-            .instance(&id_of_service)
-            .map(|stored| &*stored.service);
+        let stored = entry.instance(&service_id).map(|stored| &*stored.service);
         // The member is no longer a server. A `consul` service that a user registered stays.
-        if wanted.is_none() && stored.is_some_and(entries::is_servers_service) {
-            let service = Deregistration::Service(name.clone(), id_of_service);
+        if desired.is_none() && stored.is_some_and(entries::is_servers_service) {
+            let service = Deregistration::Service(name.clone(), service_id);
             operations.push(Operation::Deregister(service));
         }
-        let service = wanted.filter(|wanted| stored != Some(wanted));
+        let service = desired.filter(|desired| stored != Some(desired));
         let node = self.node(name, member, id);
         // Until the node's agent has registered it, the pool has the best address.
         let moved = is_leader_created(entry)

@@ -81,15 +81,15 @@ pub fn start_reachability(
         closed,
         SECOND_REPORT_DELAY,
     ));
-    let marker = ReachabilityTracker {
+    let tracker = ReachabilityTracker {
         config,
         pool,
         reader,
         raft,
     };
     // Every server writes its verdicts; only the review is a leader's duty.
-    tasks.spawn(marker.clone().write_verdicts(verdicts));
-    marker.clone().start(&marker.raft, tasks);
+    tasks.spawn(tracker.clone().write_verdicts(verdicts));
+    tracker.clone().start(&tracker.raft, tasks);
 }
 
 /// Reports the members behind each closed connection to the pool, after `delay`.
@@ -165,7 +165,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let unreachable: Vec<_> = state.nodes().filter(|it| it.unreachable).cloned().collect();
         drop(state);
         damping.observe(unreachable.iter().map(|entry| &entry.node.name), now);
-        let (mut awaited, mut settled) = (Vec::new(), BTreeMap::new());
+        let (mut watched, mut settled) = (Vec::new(), BTreeMap::new());
         for entry in &unreachable {
             let name = &entry.node.name;
             let is_settled = match statuses.get(name.as_str()) {
@@ -179,11 +179,11 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
                 settled.insert(name.clone(), false);
                 // A node that is held down is not probed, so no ack can clear its mark yet.
             } else if damping.may_return(name, now) {
-                awaited.push(name.as_str().into());
+                watched.push(name.as_str().into());
             }
         }
         self.pool
-            .send_probe_input(FastProbeInput::Watch(awaited))
+            .send_probe_input(FastProbeInput::Watch(watched))
             .await;
         self.write_marks(settled).await;
     }

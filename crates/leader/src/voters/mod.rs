@@ -42,14 +42,18 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The duty that adds, promotes and removes servers.
 pub(super) struct VoterReconciler<M> {
-    pub(super) own: LocalServer,
+    pub(super) local: LocalServer,
     pub(super) members: M,
     pub(super) raft: Raft,
 }
 
 impl<M: MemberSource> Duty for VoterReconciler<M> {
     async fn lead(&mut self) {
-        let Self { own, members, raft } = &*self;
+        let Self {
+            local,
+            members,
+            raft,
+        } = &*self;
         let mut changes = members.members_changed();
         let (mut history, mut probes) = (ContactHistory::default(), ProbeCache::default());
         let (mut rejections, mut backoff) = (RejectionLog::default(), MIN_CHANGE_INTERVAL);
@@ -68,13 +72,19 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             }
             let now = clock::now();
             let ids = servers.iter().map(|server| server.id);
-            let records = history.update(ids, &raft.contacts(), *last_log, now);
+            let observations = history.update(ids, &raft.contacts(), *last_log, now);
             let probe_results = probes.fresh_results(now);
-            let plan = plan(own, &members.members(), servers, &records, &probe_results);
+            let plan = plan(
+                local,
+                &members.members(),
+                servers,
+                &observations,
+                &probe_results,
+            );
             rejections.log(plan.rejected, now);
             if let Some((change, reason)) = plan.change {
-                let done = apply_change(raft, change, &reason).await;
-                backoff = if done {
+                let committed = apply_change(raft, change, &reason).await;
+                backoff = if committed {
                     MIN_CHANGE_INTERVAL
                 } else {
                     (backoff * 2).min(MAX_BACKOFF)

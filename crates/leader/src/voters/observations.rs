@@ -107,9 +107,9 @@ pub(super) struct ProbeCache(BTreeMap<Endpoint, CachedProbe>);
 impl ProbeCache {
     /// Returns the results that have not expired.
     pub(super) fn fresh_results(&self, now: Instant) -> ProbeResults {
-        let fresh = self.0.iter().filter(|(_, call)| now < call.expires_at);
+        let fresh = self.0.iter().filter(|(_, probe)| now < probe.expires_at);
         fresh
-            .map(|(endpoint, call)| (*endpoint, call.result.clone()))
+            .map(|(endpoint, probe)| (*endpoint, probe.result.clone()))
             .collect()
     }
 
@@ -125,23 +125,23 @@ impl ProbeCache {
             )
         });
         endpoints.truncate(MAX_CONCURRENT_PROBES);
-        let call = |endpoint: Endpoint| async move {
+        let probe = |endpoint: Endpoint| async move {
             let identity = raft.identify(endpoint.0, endpoint.1);
             let identity = tokio::time::timeout(PROBE_TIMEOUT, identity).await;
             (endpoint, identity.ok().and_then(Result::ok))
         };
-        let answers = join_all(endpoints.into_iter().map(call)).await;
+        let answers = join_all(endpoints.into_iter().map(probe)).await;
         let now = clock::now();
         // Retain expired entries for a while, since their failure count drives the backoff.
         self.0
-            .retain(|_, call| now < call.expires_at + PROBE_BACKOFF[1]);
+            .retain(|_, probe| now < probe.expires_at + PROBE_BACKOFF[1]);
         for (endpoint, answer) in answers {
             self.record(endpoint, answer, now);
         }
     }
 
     fn record(&mut self, endpoint: Endpoint, result: Option<Identity>, now: Instant) {
-        let before = self.0.remove(&endpoint).map_or(0, |call| call.failures());
+        let before = self.0.remove(&endpoint).map_or(0, |probe| probe.failures());
         // Any member can advertise new endpoints, so the cache needs a bound.
         if self.0.len() >= MAX_ENDPOINTS {
             self.0.pop_first();

@@ -81,16 +81,16 @@ fn gossip_servers(own: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
 
 /// Compares the servers of the cluster with those of the pool.
 pub(super) fn plan(
-    own: &LocalServer,
+    local: &LocalServer,
     members: &[Member],
     servers: &[Server],
     observations: &BTreeMap<ServerId, Observation>,
     probe_results: &ProbeResults,
 ) -> Plan {
     let planner = Planner {
-        own,
+        local,
         servers,
-        gossip: gossip_servers(own, members),
+        gossip: gossip_servers(local, members),
         observations,
         probe_results,
     };
@@ -109,7 +109,7 @@ pub(super) fn plan(
 type Decision = Option<(MembershipChange, String)>;
 
 struct Planner<'a> {
-    own: &'a LocalServer,
+    local: &'a LocalServer,
     servers: &'a [Server],
     gossip: Vec<GossipServer>,
     observations: &'a BTreeMap<ServerId, Observation>,
@@ -118,20 +118,20 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn alive(&self) -> impl Iterator<Item = &GossipServer> {
-        let alive = |seen: &&GossipServer| seen.status == MemberStatus::Alive;
+        let alive = |member: &&GossipServer| member.status == MemberStatus::Alive;
         self.gossip.iter().filter(alive)
     }
 
     fn silent_for(&self, id: ServerId) -> Duration {
-        let record = self.observations.get(&id).filter(|_| id != self.own.id);
+        let record = self.observations.get(&id).filter(|_| id != self.local.id);
         record.map_or(Duration::ZERO, |record| record.silent_for)
     }
 
     /// Returns whether the server is absent both for the leader and in gossip.
     fn is_dead(&self, server: &Server) -> bool {
-        let is_present = |seen: &GossipServer| {
-            seen.id == server.id
-                && matches!(seen.status, MemberStatus::Alive | MemberStatus::Leaving)
+        let is_present = |member: &GossipServer| {
+            member.id == server.id
+                && matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
         };
         self.silent_for(server.id) >= DEAD_AFTER && !self.gossip.iter().any(is_present)
     }
@@ -157,21 +157,21 @@ impl Planner<'_> {
     fn update_moved(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
             let id = server.id;
-            let entries = || self.alive().filter(move |seen| seen.id == id);
+            let entries = || self.alive().filter(move |member| member.id == id);
             // Gossip may list an ID twice. While one entry matches the log, nothing has moved.
-            if entries().any(|seen| seen.peer == server.peer) {
+            if entries().any(|member| member.peer == server.peer) {
                 continue;
             }
-            for seen in entries() {
-                let Peer { name, address } = &seen.peer;
+            for member in entries() {
+                let Peer { name, address } = &member.peer;
                 let old_address = &server.peer.address;
                 // The leader needs no proof of its own address.
-                if seen.id != self.own.id {
-                    let Some(identity) = self.identity_at((seen.id, *address), plan) else {
+                if member.id != self.local.id {
+                    let Some(identity) = self.identity_at((member.id, *address), plan) else {
                         continue;
                     };
                     let proven = identity.relation == ClusterRelation::SameCluster
-                        && identity.peer == seen.peer;
+                        && identity.peer == member.peer;
                     // A learner that never received any of the log cannot prove its identity.
                     let free = identity.relation == ClusterRelation::NoCluster && !server.voter;
                     if !(proven || free) {
@@ -179,13 +179,16 @@ impl Planner<'_> {
                             "{name} stays at {old_address}: the server at {address} cannot \
                              prove that it is this server. If its log is lost, remove it with \
                              `herald operator raft remove-peer -id={}`; it then joins as a new server",
-                            seen.id
+                            member.id
                         ));
                         continue;
                     }
                 }
                 let text = format!("{name} moved from {old_address} to {address}");
-                return Some((MembershipChange::Update(server.id, seen.peer.clone()), text));
+                return Some((
+                    MembershipChange::Update(server.id, member.peer.clone()),
+                    text,
+                ));
             }
         }
         None
@@ -195,8 +198,8 @@ impl Planner<'_> {
     fn remove_left(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
             let has_status = |status: MemberStatus| {
-                let mut seen = self.gossip.iter();
-                seen.any(|seen| seen.id == server.id && seen.status == status)
+                let mut member = self.gossip.iter();
+                member.any(|member| member.id == server.id && member.status == status)
             };
             // A server that rejoined under another name is both left and alive.
             if !has_status(MemberStatus::Left) || has_status(MemberStatus::Alive) {
@@ -216,7 +219,7 @@ impl Planner<'_> {
             let mut removed = BTreeSet::from([server.id]);
             if server.voter
                 && !self.has_majority_without(&removed)
-                && self.own.autopilot.cleanup_dead_servers
+                && self.local.autopilot.cleanup_dead_servers
             {
                 // Its vote still counts, so use it to remove the dead voters in the same change.
                 removed.extend(self.voters().filter(|it| self.is_dead(it)).map(|it| it.id));
@@ -240,8 +243,8 @@ impl Planner<'_> {
             .filter(|it| !removed.contains(&it.id))
             .collect();
         let alive = voters.iter().filter(|it| {
-            let mut seen = self.alive();
-            seen.any(|seen| seen.id == it.id)
+            let mut member = self.alive();
+            member.any(|member| member.id == it.id)
         });
         alive.count() > voters.len() / 2
     }
@@ -255,8 +258,10 @@ impl Planner<'_> {
         // A silent voter becomes dead by time alone, without any gossip event.
         plan.recheck_soon |= self.voters().any(dying);
         let surplus = if count.is_multiple_of(2) { 1 } else { 2 };
-        let rules = self.own.autopilot;
-        if !rules.cleanup_dead_servers || dead.len() < surplus || count < rules.min_voters + surplus
+        let autopilot = self.local.autopilot;
+        if !autopilot.cleanup_dead_servers
+            || dead.len() < surplus
+            || count < autopilot.min_voters + surplus
         {
             return None;
         }
@@ -291,7 +296,7 @@ impl Planner<'_> {
     /// Returns whether another machine has the server's name.
     fn is_replaced(&self, server: &Server) -> bool {
         let mut alive = self.alive();
-        alive.any(|seen| seen.id != server.id && same_name(&seen.peer, &server.peer))
+        alive.any(|member| member.id != server.id && same_name(&member.peer, &server.peer))
     }
 
     /// Removes a learner that does not respond, to make way for others.
@@ -306,12 +311,12 @@ impl Planner<'_> {
     /// Adds a server that is in the pool but not in the cluster, once it responds at its advertised
     /// address.
     fn add_learner(&self, plan: &mut Plan) -> Decision {
-        for seen in self.alive() {
-            if self.servers.iter().any(|server| server.id == seen.id) {
+        for member in self.alive() {
+            if self.servers.iter().any(|server| server.id == member.id) {
                 continue;
             }
-            let Peer { name, address } = &seen.peer;
-            if self.own.bootstrap && seen.bootstrap {
+            let Peer { name, address } = &member.peer;
+            if self.local.bootstrap && member.bootstrap {
                 plan.rejected.push(format!(
                     "{name} is not added: it has bootstrap set, like this server, so each \
                      leads its own cluster; set it on only one server"
@@ -319,7 +324,7 @@ impl Planner<'_> {
                 continue;
             }
             // A rebuilt machine has a new ID under the old name. Wait until the old server is dead.
-            let same_named = |it: &&Server| same_name(&it.peer, &seen.peer) && !self.is_dead(it);
+            let same_named = |it: &&Server| same_name(&it.peer, &member.peer) && !self.is_dead(it);
             if let Some(old) = self.servers.iter().find(same_named) {
                 plan.recheck_soon = true;
                 if self.silent_for(old.id).is_zero() {
@@ -331,7 +336,7 @@ impl Planner<'_> {
                 }
                 continue;
             }
-            let endpoint = (seen.id, *address);
+            let endpoint = (member.id, *address);
             let Some(identity) = self.identity_at(endpoint, plan) else {
                 let result = self.probe_results.get(&endpoint);
                 if matches!(result, Some(ProbeResult::NoResponse(probe_results)) if *probe_results >= WARN_AFTER_FAILED_PROBES)
@@ -346,7 +351,7 @@ impl Planner<'_> {
             // A server that was removed from this cluster still has its log, and may return with
             // it.
             let is_returning =
-                identity.relation == ClusterRelation::SameCluster && identity.peer == seen.peer;
+                identity.relation == ClusterRelation::SameCluster && identity.peer == member.peer;
             if !is_returning && identity.relation != ClusterRelation::NoCluster {
                 plan.rejected.push(format!(
                     "{name} at {address} is not added: it has the log of another cluster. To add \
@@ -357,7 +362,7 @@ impl Planner<'_> {
             }
             let text = format!("{name} at {address} is added as a learner");
             return Some((
-                MembershipChange::AddLearner(seen.id, seen.peer.clone()),
+                MembershipChange::AddLearner(member.id, member.peer.clone()),
                 text,
             ));
         }
@@ -369,7 +374,7 @@ impl Planner<'_> {
     fn promote_learners(&self, plan: &mut Plan) -> Decision {
         let may_vote = |server: &&Server| {
             let mut alive = self.alive();
-            !server.voter && alive.any(|seen| seen.id == server.id && seen.may_vote)
+            !server.voter && alive.any(|member| member.id == server.id && member.may_vote)
         };
         let learners: Vec<_> = self.servers.iter().filter(may_vote).collect();
         let alive = self.voters().filter(|server| !self.is_dead(server)).count();
@@ -383,8 +388,9 @@ impl Planner<'_> {
         plan.recheck_soon = true;
         let stable = learners.iter().filter(|server| {
             let record = self.observations.get(&server.id);
-            record
-                .is_some_and(|record| record.caught_up_for >= self.own.autopilot.stabilization_time)
+            record.is_some_and(|record| {
+                record.caught_up_for >= self.local.autopilot.stabilization_time
+            })
         });
         let stable: Vec<_> = stable.take(wanted).collect();
         if stable.len() < wanted {

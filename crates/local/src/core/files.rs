@@ -74,7 +74,7 @@ impl FileEntries {
         if self.standalone_checks.contains(id) {
             CheckType::Unknown
         } else {
-            definition.mechanism.check_type()
+            definition.kind.check_type()
         }
     }
 }
@@ -93,8 +93,8 @@ struct Plan {
 impl Plan {
     /// Iterates over the IDs of all checks, possibly with duplicates.
     fn check_ids(&self) -> impl Iterator<Item = &CheckId> {
-        let own = self.services.values().flat_map(|(_, checks)| checks.keys());
-        own.chain(self.checks.keys())
+        let nested = self.services.values().flat_map(|(_, checks)| checks.keys());
+        nested.chain(self.checks.keys())
     }
 }
 
@@ -196,17 +196,17 @@ impl Core {
             plan.checks.insert(id, check);
         }
         // A check from the files only moves if that returns the ID that it asked for.
-        let moves = |other: &CheckMove| {
-            let local = self.state.check(&other.from);
+        let moves = |check_move: &CheckMove| {
+            let local = self.state.check(&check_move.from);
             let regains_id =
-                local.is_some_and(|local| local.definition.id.as_ref() == Some(&other.to));
-            regains_id || !self.files.defines_check(&other.from)
+                local.is_some_and(|local| local.definition.id.as_ref() == Some(&check_move.to));
+            regains_id || !self.files.defines_check(&check_move.from)
         };
-        let own = plan.services.values().map(|(_, checks)| checks);
-        for checks in own.chain([&plan.checks]) {
-            let found =
+        let nested = plan.services.values().map(|(_, checks)| checks);
+        for checks in nested.chain([&plan.checks]) {
+            let planned =
                 with_location("checks", self.plan_moves(checks).map_err(RegisterError::Id))?;
-            plan.moves.extend(found.into_iter().filter(moves));
+            plan.moves.extend(planned.into_iter().filter(moves));
         }
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Core {
                 id: id.to_string(),
             });
         }
-        if check.mechanism.is_program() && !self.allows_scripts_from_files() {
+        if check.kind.is_program() && !self.allows_scripts_from_files() {
             let check = id.to_string();
             return Err(RegisterError::LocalScriptsDisabled { check });
         }
@@ -300,17 +300,17 @@ impl Core {
     }
 
     fn apply_plan(&mut self, now: Instant, plan: Plan) {
-        for other in &plan.moves {
-            self.move_check(now, other);
+        for check_move in &plan.moves {
+            self.move_check(now, check_move);
         }
         let defined: BTreeSet<CheckId> = plan.check_ids().cloned().collect();
         // If several services ask for an ID, the state saved under it may be another service's, so
         // discard it, unless the check that saved it is still waiting for its service.
-        let own = plan
+        let nested = plan
             .services
             .values()
             .flat_map(|(_, checks)| checks.values());
-        let requested = own.chain(plan.checks.values());
+        let requested = nested.chain(plan.checks.values());
         for id in requested.filter_map(|check| check.id.as_ref()) {
             if defined.contains(id) || !self.unsaved.is_waiting(id) {
                 drop(self.unsaved.take_saved_report(id));
@@ -354,8 +354,8 @@ impl Core {
         for (id, (service, mut checks)) in plan.services {
             // A standalone check overrides a nested one with the same ID.
             checks.retain(|check, _| !plan.checks.contains_key(check));
-            let same = before.services.get(&id) == Some(&service);
-            self.put_service(now, service, checks, same);
+            let is_unchanged = before.services.get(&id) == Some(&service);
+            self.put_service(now, service, checks, is_unchanged);
         }
         for (id, check) in plan.checks {
             let service = check.service_id.as_ref();
@@ -366,13 +366,19 @@ impl Core {
 
     /// Adds a service and its checks. If the service exists and its definition is unchanged, only
     /// missing or changed checks are added.
-    fn put_service(&mut self, now: Instant, service: Arc<Service>, checks: Checks, same: bool) {
+    fn put_service(
+        &mut self,
+        now: Instant,
+        service: Arc<Service>,
+        checks: Checks,
+        is_unchanged: bool,
+    ) {
         let id = service.id.clone();
         let service = match self.state.service(&id) {
             // Retain the current service, which may have adopted tags from the catalog.
-            Some(present) if same => Arc::clone(present),
-            present => {
-                log::service_registered(present.map(Arc::as_ref), &service);
+            Some(existing) if is_unchanged => Arc::clone(existing),
+            existing => {
+                log::service_registered(existing.map(Arc::as_ref), &service);
                 self.state.services.insert(id.clone(), Arc::clone(&service));
                 // Sync retained checks too: the catalog may have lost the service, and its checks
                 // with it.
@@ -397,13 +403,13 @@ impl Core {
         service: Option<&Arc<Service>>,
     ) {
         // A check stores its service's name and tags, so a change of those replaces it too.
-        let same = self.state.check(&id).is_some_and(|present| {
-            *present.definition == check
-                && present.check.check_type == self.files.type_of(&id, &check)
-                && present.service_name.as_ref() == service.map(|service| &service.name)
-                && service.is_none_or(|service| present.service_tags == service.tags)
+        let is_unchanged = self.state.check(&id).is_some_and(|existing| {
+            *existing.definition == check
+                && existing.check.check_type == self.files.type_of(&id, &check)
+                && existing.service_name.as_ref() == service.map(|service| &service.name)
+                && service.is_none_or(|service| existing.service_tags == service.tags)
         });
-        if !same {
+        if !is_unchanged {
             self.put_check(now, id, check, service);
         }
     }
@@ -427,7 +433,7 @@ impl Core {
 
 fn with_location<T>(location: &str, result: Result<T, RegisterError>) -> Result<T, FilesError> {
     result.map_err(|reason| FilesError::Rejected {
-        place: location.into(),
+        location: location.into(),
         reason,
     })
 }

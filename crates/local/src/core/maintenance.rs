@@ -182,7 +182,7 @@ fn maintenance_definition(what: &str, name: &str, reason: &str) -> CheckDefiniti
         "" => format!(
             "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
         ),
-        given => given.to_owned(),
+        reason_text => reason_text.to_owned(),
     };
     CheckDefinition {
         name: name.into(),

@@ -113,8 +113,8 @@ impl Core {
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
         // Last step that can fail, so a rejected registration changes nothing.
-        for other in self.plan_moves(&checks)? {
-            self.move_check(now, &other);
+        for check_move in self.plan_moves(&checks)? {
+            self.move_check(now, &check_move);
         }
         // From now on it is an HTTP registration, which a reload leaves alone.
         self.files.forget(&service.id, checks.keys());
@@ -165,8 +165,8 @@ impl Core {
         definition: CheckDefinition,
     ) -> Result<(), RegisterError> {
         let (checks, service) = self.validate_standalone_check(definition)?;
-        for other in self.plan_moves(&checks)? {
-            self.move_check(now, &other);
+        for check_move in self.plan_moves(&checks)? {
+            self.move_check(now, &check_move);
         }
         for (id, definition) in checks {
             self.files.forget_check(&id);
@@ -330,7 +330,7 @@ impl Core {
             let owner = self
                 .state
                 .check(id)
-                .map(|present| &present.check.service_id);
+                .map(|existing| &existing.check.service_id);
             owner.is_none_or(|owner| owner.is_some() && *owner != check.service_id)
         });
         if self.state.checks.len() + new.count() > limit {
@@ -346,7 +346,7 @@ impl Core {
                     id: id.to_string(),
                 });
             }
-            if check.mechanism.is_program() && !self.limits.enable_script_checks {
+            if check.kind.is_program() && !self.limits.enable_script_checks {
                 return Err(RegisterError::ScriptsDisabled);
             }
         }
@@ -369,13 +369,13 @@ impl Core {
             self.remove_check(&id);
         }
         let before = self.state.check(&id);
-        let before_mechanism = before.map(|before| &before.definition.mechanism);
+        let previous_kind = before.map(|before| &before.definition.kind);
         // A check that runs the same way as before keeps its schedule and its run in flight.
-        let restarts = before_mechanism != Some(&definition.mechanism);
-        if let Some(mechanism) = before_mechanism {
-            self.aliases.remove(&id, mechanism);
+        let restarts = previous_kind != Some(&definition.kind);
+        if let Some(kind) = previous_kind {
+            self.aliases.remove(&id, kind);
         }
-        self.aliases.add(&id, &definition.mechanism);
+        self.aliases.add(&id, &definition.kind);
         let (mut status, mut output) = match before.map(|before| &before.check) {
             Some(before) => (before.status, before.output.clone()),
             None => (
@@ -403,7 +403,7 @@ impl Core {
         }
         self.unsaved.mark_check(&id);
         if restarts {
-            self.schedule(now, &id, &definition.mechanism);
+            self.schedule(now, &id, &definition.kind);
         }
         let check = Check {
             id: id.clone(),
@@ -460,7 +460,7 @@ impl Core {
 
     fn remove_check(&mut self, id: &CheckId) {
         if let Some(local) = self.state.check(id) {
-            self.aliases.remove(id, &local.definition.mechanism);
+            self.aliases.remove(id, &local.definition.kind);
         }
         self.state.remove_check(id);
         self.unsaved.mark_check(id);
@@ -473,8 +473,8 @@ impl Core {
 
     /// Sets the timer to the next deadline of the check's state machine.
     fn reset_timer(&mut self, id: &CheckId) {
-        let wake = self.machines.get(id).and_then(CheckMachine::next_deadline);
-        self.timers.set(&Timer::Machine(id.clone()), wake);
+        let deadline = self.machines.get(id).and_then(CheckMachine::next_deadline);
+        self.timers.set(&Timer::Machine(id.clone()), deadline);
     }
 
     /// Marks this node's entry for syncing to the catalog.

@@ -82,7 +82,7 @@ impl Core {
         let Some(local) = self.state.check(id) else {
             return;
         };
-        let class = if local.definition.mechanism.spawns_process() {
+        let class = if local.definition.kind.spawns_process() {
             RunClass::Heavy
         } else {
             RunClass::Light
@@ -98,11 +98,11 @@ impl Core {
     /// Schedules a check at a random offset within its interval. A critical check, whose service is
     /// not discoverable, also runs as soon as [`FirstRunLimiter`] allows. An alias only reads state, so
     /// it starts immediately.
-    pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, mechanism: &CheckKind) {
+    pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, kind: &CheckKind) {
         // A run in flight belongs to the previous definition.
         self.run_queue.cancel(id);
-        let interval = mechanism.interval().unwrap_or_default();
-        let delay = match mechanism {
+        let interval = kind.interval().unwrap_or_default();
+        let delay = match kind {
             CheckKind::Alias { .. } => Duration::ZERO,
             _ => interval.mul_f64(self.random.random()),
         };
@@ -123,7 +123,7 @@ impl Core {
         let Some(local) = self.state.check(id) else {
             return;
         };
-        let is_alias = matches!(local.definition.mechanism, CheckKind::Alias { .. });
+        let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
         match local.check.service_id.clone() {
             // Aliases ignore node-level aliases.
             None if is_alias => {}

@@ -142,8 +142,8 @@ impl Event {
         }
         // `try_parse` also accepts other notations, from which clients would derive another index.
         match Uuid::try_parse(id) {
-            Ok(id_read) if id.len() == ID_CHARACTERS => Ok(Self {
-                id: id_read,
+            Ok(parsed_id) if id.len() == ID_CHARACTERS => Ok(Self {
+                id: parsed_id,
                 ..event
             }),
             _ => Err(ReceiveError::Id),
@@ -177,18 +177,18 @@ impl Event {
             ("nf", &self.node_filter),
         ];
         let after = [("sf", &*self.service_filter), ("tf", &*self.tag_filter)];
-        let is_given = |(_, text): &&(&str, &str)| !text.is_empty();
-        let texts = before.iter().chain(&after).filter(is_given).count();
+        let is_present = |(_, text): &&(&str, &str)| !text.is_empty();
+        let string_count = before.iter().chain(&after).filter(is_present).count();
         let mut writer = Writer::new(&mut out);
         // The extra entry is `v`, which is always written.
-        writer.map(texts + usize::from(!self.payload.is_empty()) + 1);
-        for (key, text) in before.iter().filter(is_given) {
+        writer.map(string_count + usize::from(!self.payload.is_empty()) + 1);
+        for (key, text) in before.iter().filter(is_present) {
             writer.key(key).string(text);
         }
         if !self.payload.is_empty() {
             writer.key("p").bytes(&self.payload);
         }
-        for (key, text) in after.iter().filter(is_given) {
+        for (key, text) in after.iter().filter(is_present) {
             writer.key(key).string(text);
         }
         writer.key("v").unsigned(self.version);
@@ -210,8 +210,8 @@ mod tests {
 
     fn error_message(name: &str, payload: &[u8], filters: [&str; 3]) -> String {
         let [node, service, tag] = filters;
-        let refused = Event::new(name, payload, node, service, tag).unwrap_err();
-        refused.to_string()
+        let error = Event::new(name, payload, node, service, tag).unwrap_err();
+        error.to_string()
     }
 
     #[test]

@@ -94,7 +94,7 @@ mod tests {
             service("web", "w1", &["v1", "blue"]),
             service("db", "d-1", &[]),
         ];
-        for (filters, taken) in [
+        for (filters, expected) in [
             (["", "", ""], true),
             (["n1", "", ""], true),
             (["^n", "", ""], true),
@@ -115,7 +115,7 @@ mod tests {
             let services = services.iter();
             assert_eq!(
                 filters.matches_agent("n1", services),
-                taken,
+                expected,
                 "{node} {service} {tag}"
             );
         }

@@ -52,7 +52,7 @@ impl ObjectWriter<'_> {
 pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
     let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
     let tagged = tagged.map(|(label, at)| (label, at.address.to_string(), at.port));
-    let (weights, rest) = (service.weights, service.passthrough.as_ref());
+    let (weights, passthrough) = (service.weights, service.passthrough.as_ref());
     out.required("id", service.id.as_str());
     out.required("name", service.name.as_str());
     out.optional("tags", &service.tags);
@@ -62,8 +62,11 @@ pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
     out.required("weights", (weights.passing, weights.warning));
     out.optional("enable_tag_override", &service.enable_tag_override);
     out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
-    // `rest` is the on-disk name of the passthrough fields.
-    out.optional("rest", &rest.map(|rest| BASE64.encode(rest.as_bytes())));
+    // `passthrough` is the on-disk name of the passthrough fields.
+    out.optional(
+        "rest",
+        &passthrough.map(|passthrough| BASE64.encode(passthrough.as_bytes())),
+    );
 }
 
 pub(super) fn read_service(fields: &mut Fields<'_>) -> Result<Service, DefinitionError> {
@@ -98,11 +101,11 @@ pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Objec
     out.optional("failures_before_critical", &check.failures_before_critical);
     // The key's spelling is part of the file format.
     out.optional("output_octets_max", &check.max_output_bytes);
-    if let Some(schedule) = check.mechanism.schedule() {
+    if let Some(schedule) = check.kind.schedule() {
         out.required("interval", schedule.interval);
         out.required("timeout", schedule.timeout);
     }
-    write_mechanism(&check.mechanism, out);
+    write_kind(&check.kind, out);
 }
 
 pub(super) fn read_check(
@@ -114,18 +117,22 @@ pub(super) fn read_check(
     fields.alias("deregister_after", "DeregisterCriticalServiceAfter");
     fields.alias("output_octets_max", "OutputMaxSize");
     fields.alias("container", "DockerContainerID");
-    let mut draft = RawCheck::from_fields(fields);
-    draft.is_maintenance = fields.get("maintenance");
-    let (it, tls) = (&mut draft.settings, fields.get("tls"));
+    let mut raw = RawCheck::from_fields(fields);
+    raw.is_maintenance = fields.get("maintenance");
+    let (settings, tls) = (&mut raw.settings, fields.get("tls"));
     // The journal has a single `tls` flag; only the one for the check's type is used.
-    (it.tcp_use_tls, it.grpc_use_tls, it.h2ping_use_tls) = (tls, tls, tls);
-    Ok((id, draft.into_definition()?))
+    (
+        settings.tcp_use_tls,
+        settings.grpc_use_tls,
+        settings.h2ping_use_tls,
+    ) = (tls, tls, tls);
+    Ok((id, raw.into_definition()?))
 }
 
-fn write_mechanism(mechanism: &CheckKind, out: &mut ObjectWriter<'_>) {
+fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
     // The type name is also the key under which the parser expects the check's target.
-    let kind = mechanism.check_type().as_str();
-    match mechanism {
+    let kind = check_kind.check_type().as_str();
+    match check_kind {
         CheckKind::Maintenance => out.required(kind, true),
         CheckKind::Ttl(ttl) => out.required(kind, ttl),
         CheckKind::Http(_, http) => {

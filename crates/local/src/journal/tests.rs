@@ -82,9 +82,9 @@ fn persisted_records_are_read_back() {
     files
         .append_states(vec![Record::State(check.clone(), health.clone())], Vec::new)
         .unwrap();
-    let gone = Record::RemoveService("b".parse().unwrap());
+    let removal = Record::RemoveService("b".parse().unwrap());
     files
-        .append_registrations(vec![vec![gone]], Vec::new)
+        .append_registrations(vec![vec![removal]], Vec::new)
         .unwrap();
     drop(files);
     let (_files, content) = data_dir.open();
@@ -93,10 +93,7 @@ fn persisted_records_are_read_back() {
         *content.services[&"a".parse().unwrap()],
         service("web", "a")
     );
-    assert_eq!(
-        content.checks[&check].mechanism.ttl().unwrap().as_secs(),
-        10
-    );
+    assert_eq!(content.checks[&check].kind.ttl().unwrap().as_secs(), 10);
     assert_eq!(content.states[&check], health);
 }
 
@@ -124,17 +121,17 @@ fn damaged_line_is_quarantined_and_others_survive() {
         lines[2].to_vec()
     };
     data_dir.edit_registrations(|bytes| {
-        let place = bytes.windows(8).position(|part| part == br#""id":"b""#);
-        bytes[place.unwrap() + 6] ^= 1;
+        let position = bytes.windows(8).position(|part| part == br#""id":"b""#);
+        bytes[position.unwrap() + 6] ^= 1;
     });
     let damaged = line(&fs::read(data_dir.registrations()).unwrap());
     assert_eq!(data_dir.services(), ["a", "c"]);
-    let aside = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
-    assert_eq!(aside, [damaged.as_slice(), b"\n"].concat());
+    let quarantined = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
+    assert_eq!(quarantined, [damaged.as_slice(), b"\n"].concat());
     // It is only copied once, because the file was rewritten without it.
     assert_eq!(data_dir.services(), ["a", "c"]);
     let again = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
-    assert_eq!(again, aside);
+    assert_eq!(again, quarantined);
 }
 
 #[test]
@@ -218,11 +215,11 @@ fn removal_of_unknown_id_writes_nothing() {
     let data_dir = with_three_services();
     let before = fs::read(data_dir.registrations()).unwrap();
     let (mut files, _) = data_dir.open();
-    let gone = vec![
+    let removal = vec![
         Record::RemoveService("z".parse().unwrap()),
         Record::RemoveCheck("z".parse().unwrap()),
     ];
-    files.append_registrations(vec![gone], Vec::new).unwrap();
+    files.append_registrations(vec![removal], Vec::new).unwrap();
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
 }
 
@@ -266,8 +263,8 @@ fn appends_fail_until_rewrite_succeeds() {
         .unwrap_err();
     let before = fs::read(data_dir.registrations()).unwrap();
     // Block the path of the temporary file.
-    let place = data_dir.registrations().with_extension("new");
-    fs::create_dir(&place).unwrap();
+    let temporary = data_dir.registrations().with_extension("new");
+    fs::create_dir(&temporary).unwrap();
     for _ in 0..3 {
         let error = files
             .append_registrations(vec![vec![web("e")]], all)
@@ -275,7 +272,7 @@ fn appends_fail_until_rewrite_succeeds() {
         assert!(error.to_string().contains("unknown state"), "{error}");
     }
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
-    fs::remove_dir(place).unwrap();
+    fs::remove_dir(temporary).unwrap();
     files
         .append_registrations(vec![vec![web("f")]], all)
         .unwrap();

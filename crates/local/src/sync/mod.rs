@@ -158,11 +158,11 @@ impl Syncer {
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
         let (work, state, generation) = self.collect_work(full_sync).await?;
         match self.send_entries(&work, &state, deferred).await {
-            Ok(all) => {
+            Ok(all_accepted) => {
                 // Release the callers that wait for this generation, even if some entries were
                 // rejected.
                 self.shared.synced.send_replace(generation);
-                if !all && !full_sync {
+                if !all_accepted && !full_sync {
                     // The catalog has probably lost the service of a check, which a full sync will
                     // find.
                     self.shared.core().pending().needs_full_sync = true;
@@ -233,8 +233,8 @@ impl Syncer {
                 continue;
             }
             for operation in chunk {
-                let one = std::slice::from_ref(operation);
-                let Some(rejection) = self.write(&context, one).await? else {
+                let single = std::slice::from_ref(operation);
+                let Some(rejection) = self.write(&context, single).await? else {
                     continue;
                 };
                 self.metrics.rejections.inc();
@@ -276,10 +276,10 @@ impl Syncer {
         let node = self.shared.node.load();
         // With `skip_node_update` or a deregistration, nothing else would stop a write to another
         // machine's node of the same name.
-        let own = node
+        let ownership = node
             .id
             .map(|id| Operation::CheckOwnership(node.name.clone(), id));
-        let operations = own.into_iter().chain(operations.iter().cloned());
+        let operations = ownership.into_iter().chain(operations.iter().cloned());
         match self.api.apply(context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),

@@ -42,8 +42,8 @@ pub(super) fn operations(
     for id in &pending.services {
         services.push(match state.service(id) {
             Some(service) => {
-                let own = checks.remove(&Some(id)).unwrap_or_default();
-                register(node, true, Some(Service::clone(service)), own)
+                let service_checks = checks.remove(&Some(id)).unwrap_or_default();
+                register(node, true, Some(Service::clone(service)), service_checks)
             }
             None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),
         });
@@ -61,9 +61,12 @@ pub(super) fn operations(
 /// Splits out one operation for each check that `operation` registers together with something else.
 pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
     match operation {
-        Operation::Register(all) if all.service.is_some() || all.checks.len() > 1 => {
-            let alone = |check: &Check| register(&all.node, true, None, vec![check.clone()]);
-            all.checks.iter().map(alone).collect()
+        Operation::Register(registration)
+            if registration.service.is_some() || registration.checks.len() > 1 =>
+        {
+            let single =
+                |check: &Check| register(&registration.node, true, None, vec![check.clone()]);
+            registration.checks.iter().map(single).collect()
         }
         _ => Vec::new(),
     }

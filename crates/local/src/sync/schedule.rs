@@ -113,8 +113,8 @@ mod tests {
     fn node_count_is_read_on_each_call() {
         use std::sync::atomic::{AtomicUsize, Ordering};
         let nodes = Arc::new(AtomicUsize::new(3));
-        let asked = Arc::clone(&nodes);
-        let count = NodeCount::new(move || asked.load(Ordering::Relaxed));
+        let counter = Arc::clone(&nodes);
+        let count = NodeCount::new(move || counter.load(Ordering::Relaxed));
         assert_eq!(count.get(), 3);
         nodes.store(300, Ordering::Relaxed);
         assert_eq!(count.get(), 300);

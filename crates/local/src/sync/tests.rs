@@ -162,12 +162,12 @@ impl Drop for TestAgent {
 
 async fn eventually(mut condition: impl FnMut() -> bool) {
     let timeout = Duration::from_secs(10);
-    let met = async {
+    let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(timeout, met)
+    tokio::time::timeout(timeout, wait)
         .await
         .expect("timed out waiting for the condition");
 }
@@ -327,10 +327,10 @@ async fn full_sync_does_not_send_deferred_output() {
 #[tokio::test]
 async fn overridden_tags_are_adopted() {
     let agent = start(SOON, Vec::new()).await;
-    let mut open = service("web", "web");
-    open.enable_tag_override = true;
+    let mut overridable = service("web", "web");
+    overridable.enable_tag_override = true;
     let definition = ServiceDefinition {
-        service: open.clone(),
+        service: overridable.clone(),
         checks: Vec::new(),
     };
     agent
@@ -338,12 +338,12 @@ async fn overridden_tags_are_adopted() {
         .register_service(definition, false)
         .await
         .unwrap();
-    open.tags = ["blue".into()].into();
+    overridable.tags = ["blue".into()].into();
     agent
         .apply(Operation::Register(Box::new(Registration {
             node: agent.node.clone(),
             skip_node_update: true,
-            service: Some(open),
+            service: Some(overridable),
             checks: Vec::new(),
         })))
         .await;
@@ -452,15 +452,15 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
         output: "hi".into(),
     };
     local.update_ttl(&check, passing).await.unwrap();
-    let shown = || {
+    let local_status = || {
         let state = local.state();
         state.check(&check).map(|local| local.check.status)
     };
     // The shared timer expires it; the check has no task of its own.
     tokio::time::sleep(Duration::from_millis(9_700)).await;
-    assert_eq!(shown(), Some(Status::Passing));
+    assert_eq!(local_status(), Some(Status::Passing));
     tokio::time::sleep(Duration::from_millis(400)).await;
-    assert_eq!(shown(), Some(Status::Critical));
+    assert_eq!(local_status(), Some(Status::Critical));
 }
 
 #[tokio::test(start_paused = true)]

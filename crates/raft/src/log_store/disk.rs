@@ -352,10 +352,10 @@ fn remove_purged(
     if first.is_none_or(|first| first >= keep_from) {
         return Ok(false);
     }
-    let beyond = entries.range(..keep_from)?;
-    let beyond = beyond.map(|row| row.map(|(index, _)| index.value()));
+    let purged = entries.range(..keep_from)?;
+    let purged = purged.map(|row| row.map(|(index, _)| index.value()));
     // The first index that this round leaves in place, if the limit is reached.
-    let boundary = { beyond }.nth(max_removals).transpose()?;
+    let boundary = { purged }.nth(max_removals).transpose()?;
     entries.retain_in(..boundary.unwrap_or(keep_from), |_, _| false)?;
     Ok(boundary.is_some())
 }

@@ -95,9 +95,9 @@ pub(super) fn open_io_error(path: &Path, source: io::Error) -> OpenError {
 
 /// Runs `work`, turning a panic in redb into an error.
 pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
-    let done = catch_unwind(AssertUnwindSafe(work));
-    let done = done.map_err(|_| io::Error::other("the database panicked"))?;
-    done.map_err(io_error)
+    let result = catch_unwind(AssertUnwindSafe(work));
+    let result = result.map_err(|_| io::Error::other("the database panicked"))?;
+    result.map_err(io_error)
 }
 
 /// Adds the log's path to an error.

@@ -207,10 +207,10 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     pub(super) async fn append_durably(&self, entry: Entry) -> io::Result<()> {
-        let (sender, done) = oneshot::channel();
+        let (sender, settled) = oneshot::channel();
         let waiter = Waiter::Durable(sender);
         self.shared().append(vec![entry], waiter).await?;
-        done.await.map_err(io::Error::other)?
+        settled.await.map_err(io::Error::other)?
     }
 
     /// Returns the server that owns this log.
@@ -242,21 +242,23 @@ impl LogStore {
                 Err(error) => error,
             };
             // The read may have failed before the writer reported the cause.
-            let done = status.wait_for(|now| *now != LogStatus::Open);
-            match timeout(STATUS_TIMEOUT, done).await {
-                Ok(Ok(now)) if *now == LogStatus::DiskFull => {}
+            let settled = status.wait_for(|current| *current != LogStatus::Open);
+            match timeout(STATUS_TIMEOUT, settled).await {
+                Ok(Ok(current)) if *current == LogStatus::DiskFull => {}
                 _ => return Err(error),
             }
             // openraft treats any storage error as fatal, so wait out a full disk instead.
-            let recovered = status.wait_for(|now| *now != LogStatus::DiskFull).await;
+            let recovered = status
+                .wait_for(|current| *current != LogStatus::DiskFull)
+                .await;
             recovered.map_err(io::Error::other)?;
         }
     }
 
     /// Makes one attempt to read the entries of `range`.
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let (recent, old) = self.shared().find(&range, max_bytes)?;
-        let Some((view, range)) = old else {
+        let (recent, uncached) = self.shared().find(&range, max_bytes)?;
+        let Some((view, range)) = uncached else {
             return Ok(recent);
         };
         // Disk reads can be slow, and must not block the runtime.

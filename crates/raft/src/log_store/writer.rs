@@ -167,8 +167,8 @@ impl Shared {
         let mut state = self.lock_with_capacity(bytes).await?;
         // Check the whole batch first, so that an error leaves the window unchanged.
         let indexes = entries.iter().map(|entry| entry.log_id.index);
-        let mut following = indexes.clone().zip(indexes.skip(1));
-        if let Some((index, next)) = following.find(|(index, next)| index + 1 != *next) {
+        let mut pairs = indexes.clone().zip(indexes.skip(1));
+        if let Some((index, next)) = pairs.find(|(index, next)| index + 1 != *next) {
             return Err(invalid_input(format!("entry {next} comes after {index}")));
         }
         for entry in &entries {
@@ -364,11 +364,11 @@ impl Shared {
         loop {
             let now = clock::monotonic();
             let should_close = state.should_close(now);
-            let committed_at = state
+            let commit_deadline = state
                 .commit_dirty_since
                 .map(|since| since + COMMIT_WRITE_DELAY);
             // When closing, write the commit index without waiting for its delay.
-            let due = committed_at.is_some_and(|at| should_close || at <= now);
+            let due = commit_deadline.is_some_and(|at| should_close || at <= now);
             // A pending purge does not delay closing: it resumes after the next open.
             if !state.queue.changes.is_empty() || due || (state.purge_pending && !should_close) {
                 let batch = (state.take_batch(due), state.window.first);
@@ -380,7 +380,7 @@ impl Shared {
             if should_close {
                 return None;
             }
-            let next = [committed_at, state.shutdown_deadline]
+            let next = [commit_deadline, state.shutdown_deadline]
                 .into_iter()
                 .flatten()
                 .min();

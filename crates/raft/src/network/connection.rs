@@ -220,14 +220,15 @@ impl Connection {
             None => {}
         }
         // A pre-vote promises nothing, so it does not bind this server.
-        let votes = matches!(
+        let is_real_vote = matches!(
             request,
             Request::Vote {
                 pre_vote: false,
                 ..
             }
         );
-        if votes && self.peer.joining.is_some() && !self.peer.voted_cluster.try_bind(theirs) {
+        if is_real_vote && self.peer.joining.is_some() && !self.peer.voted_cluster.try_bind(theirs)
+        {
             return Ok(Err(
                 "this server has just voted in another cluster".to_owned()
             ));

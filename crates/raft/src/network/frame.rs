@@ -125,8 +125,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let Some(quota) = &self.quota else {
             return Ok(());
         };
-        let held = self.reservation.as_ref().map_or(0, Reservation::units);
-        let more = (self.buffer.len() / QUOTA_UNIT).saturating_sub(held);
+        let reserved = self.reservation.as_ref().map_or(0, Reservation::units);
+        let more = (self.buffer.len() / QUOTA_UNIT).saturating_sub(reserved);
         if more == 0 {
             return Ok(());
         }
@@ -139,7 +139,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         // Fail rather than wait, so that non-members cannot block each other while holding memory.
         let more = quota.try_reserve(more).ok_or_else(full)?;
         match &mut self.reservation {
-            Some(held) => held.merge(more),
+            Some(reserved) => reserved.merge(more),
             None => self.reservation = Some(more),
         }
         Ok(())

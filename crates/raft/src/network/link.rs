@@ -81,23 +81,23 @@ impl PendingResponse {
     /// # Errors
     /// [`PeerError::Unknown`].
     pub(super) async fn wait(&mut self) -> Result<Response, PeerError> {
-        let broke =
+        let broken =
             |_| PeerError::Unknown("the connection broke before the response arrived".to_owned());
-        (&mut self.0).await.map_err(broke)
+        (&mut self.0).await.map_err(broken)
     }
 }
 
 impl Link {
     /// Spawns the reader and writer tasks for a connection that has completed its handshake.
     pub(super) fn start(
-        mut reading: LinkReader,
-        writing: LinkWriter,
+        mut frame_reader: LinkReader,
+        write_half: LinkWriter,
         purpose: Purpose,
         metrics: &NetworkMetrics,
         tasks: &Tasks,
     ) -> Self {
         // The handshake is over, so its small size limit no longer applies.
-        reading.max_bytes = super::frame::MAX_FRAME_BYTES;
+        frame_reader.max_bytes = super::frame::MAX_FRAME_BYTES;
         let (outgoing, frames) = mpsc::channel(MAX_OUTGOING);
         let shared = Arc::new(Shared {
             pending: Mutex::new(Some(HashMap::new())),
@@ -111,7 +111,7 @@ impl Link {
         tasks.spawn(async move {
             tokio::select! {
                 () = writer.closed.cancelled() => {}
-                result = write_loop(writing, frames) => drop(result),
+                result = write_loop(write_half, frames) => drop(result),
             }
             // Whichever task ends first stops the other and fails the pending calls.
             writer.close();
@@ -120,7 +120,7 @@ impl Link {
         tasks.spawn(async move {
             tokio::select! {
                 () = reader.closed.cancelled() => {}
-                result = reader.read_loop(reading, &pings, silence_timeout(purpose)) => {
+                result = reader.read_loop(frame_reader, &pings, silence_timeout(purpose)) => {
                     if let Err(error) = result {
                         if error.kind() == io::ErrorKind::InvalidData {
                             violations.inc();
@@ -151,13 +151,13 @@ impl Link {
     /// [`PeerError::NotSent`].
     pub(super) async fn send(&self, body: &Request) -> Result<(usize, PendingResponse), PeerError> {
         let not_sent = |reason: &str| PeerError::NotSent(format!("nothing was sent: {reason}"));
-        let gone = || not_sent("the connection is gone");
+        let closed = || not_sent("the connection is gone");
         let permit = Arc::clone(&self.shared.permits).acquire_owned().await;
-        let permit = permit.map_err(|_| gone())?;
+        let permit = permit.map_err(|_| closed())?;
         let number = self.shared.next_number.fetch_add(1, Ordering::Relaxed);
         let frame = encode(number, body).map_err(|error| not_sent(&error.to_string()))?;
         // Reserve a slot first, so that no await separates registering the call from queuing it.
-        let slot = self.outgoing.reserve().await.map_err(|_| gone())?;
+        let slot = self.outgoing.reserve().await.map_err(|_| closed())?;
         let (sender, receiver) = oneshot::channel();
         let pending = PendingCall {
             response: sender,
@@ -167,7 +167,7 @@ impl Link {
         // `None` means closed: a call registered now would never be failed.
         match &mut *lock(&self.shared.pending) {
             Some(all) => all.insert(number, pending),
-            None => return Err(gone()),
+            None => return Err(closed()),
         };
         let bytes = frame.len();
         self.metrics.record_sent(body.as_str(), bytes);
@@ -203,7 +203,7 @@ fn encode(number: u64, body: &Request) -> io::Result<Vec<u8>> {
 impl Shared {
     async fn read_loop(
         &self,
-        mut reading: LinkReader,
+        mut frame_reader: LinkReader,
         pings: &mpsc::WeakSender<Vec<u8>>,
         max_silence: Duration,
     ) -> io::Result<()> {
@@ -213,7 +213,7 @@ impl Shared {
         let mut last_heard = clock::now();
         loop {
             tokio::select! {
-                frame = reading.next_frame() => {
+                frame = frame_reader.next_frame() => {
                     let Some(frame) = frame? else {
                         return Ok(());
                     };
@@ -281,7 +281,7 @@ fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
 }
 
 async fn write_loop(
-    mut writing: LinkWriter,
+    mut write_half: LinkWriter,
     mut frames: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
     while let Some(mut bytes) = frames.recv().await {
@@ -290,13 +290,13 @@ async fn write_loop(
         {
             bytes.extend_from_slice(&more);
         }
-        timeout(WRITE_TIMEOUT, write_and_flush(&mut writing, &bytes)).await??;
+        timeout(WRITE_TIMEOUT, write_and_flush(&mut write_half, &bytes)).await??;
     }
-    writing.shutdown().await
+    write_half.shutdown().await
 }
 
 /// Writes `bytes` and flushes them.
-pub(super) async fn write_and_flush(writing: &mut LinkWriter, bytes: &[u8]) -> io::Result<()> {
-    writing.write_all(bytes).await?;
-    writing.flush().await
+pub(super) async fn write_and_flush(write_half: &mut LinkWriter, bytes: &[u8]) -> io::Result<()> {
+    write_half.write_all(bytes).await?;
+    write_half.flush().await
 }

@@ -242,7 +242,7 @@ impl From<Outcome> for WireOutcome {
         match outcome {
             // Prefer the early variants, which servers of earlier releases can decode.
             Outcome::Applied { index, replies } if replies.is_empty() => Self::Applied(index.0),
-            Outcome::Refused(store::StoreError::Catalog(refusal)) => match refusal {
+            Outcome::Refused(store::StoreError::Catalog(error)) => match error {
                 CatalogError::MissingService { node } => Self::MissingService { node },
                 CatalogError::NodeNameTaken { name, owner } => Self::NodeNameTaken { name, owner },
             },

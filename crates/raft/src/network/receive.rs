@@ -41,7 +41,7 @@ impl SnapshotReceiver {
         while let Some(Envelope { number, body }) =
             self.next_request(&mut requests, &mut partial).await
         {
-            let received = match body {
+            let result = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
                 Request::SnapshotChunk(bytes) => append_chunk(&mut partial, bytes).await,
                 Request::SnapshotEnd {
@@ -55,12 +55,12 @@ impl SnapshotReceiver {
                 }
                 _ => Err("not a snapshot message".into()),
             };
-            let body = received.unwrap_or_else(|text| {
+            let body = result.unwrap_or_else(|error| {
                 // After any failure the sender starts over, so the partial snapshot is useless.
                 if partial.take().is_some() {
-                    tracing::warn!("cannot receive the leader's snapshot: {text}");
+                    tracing::warn!("cannot receive the leader's snapshot: {error}");
                 }
-                Response::Failed(text.to_string())
+                Response::Failed(error.to_string())
             });
             if responses.send(Envelope { number, body }).await.is_err() {
                 return;
@@ -105,11 +105,11 @@ impl SnapshotReceiver {
         let partial = partial.ok_or("snapshot end without a transfer in progress")?;
         let actual = (partial.bytes, partial.checksum);
         if actual != expected {
-            let text = format!(
+            let error = format!(
                 "received {} bytes with checksum {:08x}, expected {} with {:08x}",
                 actual.0, actual.1, expected.0, expected.1
             );
-            return Err(text.into());
+            return Err(error.into());
         }
         let image: SnapshotImage = spawn_blocking(move || partial.incoming.finish()).await??;
         let installed = self.service.install_snapshot(vote, meta, image).await?;

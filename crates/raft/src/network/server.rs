@@ -78,16 +78,16 @@ impl Server {
         metrics: NetworkMetrics,
         tasks: &Tasks,
     ) -> Self {
-        let clients =
+        let limiter =
             |all, per_address| ConnectionLimiter::new(all, Arc::new(AtomicUsize::new(per_address)));
         Self {
             id,
             service,
             metrics,
             tasks: tasks.clone(),
-            handshakes: clients(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_ADDRESS),
-            non_members: clients(MAX_NON_MEMBER_CONNS, MAX_NON_MEMBER_CONNS_PER_ADDRESS),
-            members: clients(MAX_MEMBER_CONNS, MAX_MEMBER_CONNS_PER_ADDRESS),
+            handshakes: limiter(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_ADDRESS),
+            non_members: limiter(MAX_NON_MEMBER_CONNS, MAX_NON_MEMBER_CONNS_PER_ADDRESS),
+            members: limiter(MAX_MEMBER_CONNS, MAX_MEMBER_CONNS_PER_ADDRESS),
             non_member_memory: non_member_quota(),
             voted_cluster: Arc::default(),
             logged: Mutex::default(),
@@ -284,8 +284,8 @@ async fn read_hello(reader: &mut LinkReader) -> Result<Handshake<Hello>, Rejecti
             return Err(Rejection(RejectReason::Silent, text));
         }
     };
-    let first = message::decode_handshake(&frame);
-    first.map_err(|error| Rejection(RejectReason::Garbage, error.to_string()))
+    let handshake = message::decode_handshake(&frame);
+    handshake.map_err(|error| Rejection(RejectReason::Garbage, error.to_string()))
 }
 
 async fn send_welcome(writer: &mut LinkWriter, welcome: &Welcome) -> Result<(), Rejection> {

@@ -14,8 +14,8 @@ const MEMBER_BYTES: usize = 128;
 
 /// Splits a request into one or more consecutive requests of limited size.
 pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
-    let few = request.entries.len() <= MAX_ENTRIES;
-    if few && request.entries.iter().map(entry_size).sum::<usize>() <= MAX_REQUEST_BYTES {
+    let within_count = request.entries.len() <= MAX_ENTRIES;
+    if within_count && request.entries.iter().map(entry_size).sum::<usize>() <= MAX_REQUEST_BYTES {
         return vec![request];
     }
     let part = |previous: Option<LogId>| AppendRequest {
@@ -25,22 +25,22 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
         leader_commit: request.leader_commit,
     };
     let mut parts = Vec::new();
-    let (mut filling, mut filled) = (part(request.prev_log_id), 0);
+    let (mut current, mut current_bytes) = (part(request.prev_log_id), 0);
     for entry in request.entries {
         let bytes = entry_size(&entry);
         // A part always takes its first entry, however large.
-        if let Some(last) = filling.entries.last()
-            && (filled + bytes > MAX_REQUEST_BYTES || filling.entries.len() == MAX_ENTRIES)
+        if let Some(last) = current.entries.last()
+            && (current_bytes + bytes > MAX_REQUEST_BYTES || current.entries.len() == MAX_ENTRIES)
         {
             // Each part continues from the last entry of the one before, as the log check requires.
             let next = part(Some(last.log_id));
-            parts.push(std::mem::replace(&mut filling, next));
-            filled = 0;
+            parts.push(std::mem::replace(&mut current, next));
+            current_bytes = 0;
         }
-        filled += bytes;
-        filling.entries.push(entry);
+        current_bytes += bytes;
+        current.entries.push(entry);
     }
-    parts.push(filling);
+    parts.push(current);
     parts
 }
 
@@ -60,8 +60,8 @@ pub(super) fn is_contiguous(request: &AppendRequest) -> bool {
     request.entries.iter().all(|entry| {
         let index = entry.log_id.index;
         // Without a previous entry, the log must start at index 0.
-        let follows = previous.map_or(index == 0, |it| it.checked_add(1) == Some(index));
+        let is_next = previous.map_or(index == 0, |it| it.checked_add(1) == Some(index));
         previous = Some(index);
-        follows
+        is_next
     })
 }

@@ -146,8 +146,8 @@ impl Dialler {
             })?;
             message::decode_handshake::<Welcome>(&frame)
         };
-        let first = timeout(WELCOME_TIMEOUT, exchange).await;
-        let welcome = first
+        let handshake_response = timeout(WELCOME_TIMEOUT, exchange).await;
+        let welcome = handshake_response
             .map_err(|_| {
                 dial_error(
                     address,
@@ -166,8 +166,8 @@ impl Dialler {
 
 /// Checks the handshake response. Returns whether the server has a log, or why the handshake
 /// failed.
-fn check_welcome(first: &Handshake<Welcome>, hello: &Hello) -> Result<bool, String> {
-    match first {
+fn check_welcome(handshake_response: &Handshake<Welcome>, hello: &Hello) -> Result<bool, String> {
+    match handshake_response {
         Handshake::OtherVersion(version) => Err(format!(
             "that server uses Raft protocol version {version}, this one {VERSION}"
         )),
@@ -296,26 +296,26 @@ impl Target {
     async fn connect(&self) -> Result<(HandshakenConnection, bool), PeerError> {
         let dialler = &self.dialler;
         let logged = *lock(&self.logged_address);
-        let meet = |address| dialler.connect(address, Some(self.id), self.purpose);
+        let connect_to = |address| dialler.connect(address, Some(self.id), self.purpose);
         let hinted = dialler.hints.address(self.id);
         let Some(hinted) = hinted.filter(|hinted| *hinted != logged) else {
-            return meet(logged).await;
+            return connect_to(logged).await;
         };
         let proven = async {
             let identity = dialler.identify(self.id, hinted).await.ok()?;
             // The proof covers the address, which defeats relaying the real server's proof.
-            let is_there = identity.relation == ClusterRelation::SameCluster
+            let is_proven = identity.relation == ClusterRelation::SameCluster
                 && identity.peer.address == hinted;
-            is_there.then_some(hinted)
+            is_proven.then_some(hinted)
         };
         // Race both, so that a moved server is found without waiting for a dial timeout.
-        match select(pin!(meet(logged)), pin!(proven)).await {
+        match select(pin!(connect_to(logged)), pin!(proven)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
             Either::Left((Err(error), proven)) => match proven.await {
-                Some(hinted) => meet(hinted).await,
+                Some(hinted) => connect_to(hinted).await,
                 None => Err(error),
             },
-            Either::Right((Some(hinted), _)) => meet(hinted).await,
+            Either::Right((Some(hinted), _)) => connect_to(hinted).await,
             Either::Right((None, at_logged)) => at_logged.await,
         }
     }

@@ -189,10 +189,10 @@ impl PeerService for Node {
 
     fn is_member(&self, address: IpAddr) -> bool {
         // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
-        let is_there = |ip: IpAddr| ip.to_canonical() == address.to_canonical();
+        let is_same_ip = |ip: IpAddr| ip.to_canonical() == address.to_canonical();
         let status = self.core.status.borrow();
         let mut others = status.servers.iter();
-        others.any(|server| server.id != self.core.id && is_there(server.peer.address.ip()))
+        others.any(|server| server.id != self.core.id && is_same_ip(server.peer.address.ip()))
     }
 }
 

@@ -55,9 +55,9 @@ impl Node {
         // A single server elects itself, so its caller can rely on a leader. Others need votes.
         if is_single {
             let mut status = self.core.status.subscribe();
-            let leads = status.wait_for(|status| status.is_leader());
-            let leads = timeout(CHANGE_TIMEOUT, leads).await;
-            leads
+            let elected = status.wait_for(|status| status.is_leader());
+            let elected = timeout(CHANGE_TIMEOUT, elected).await;
+            elected
                 .map_err(|_| change_failed("this server is not the leader yet"))?
                 .map_err(change_failed)?;
         }
@@ -191,8 +191,9 @@ impl Core {
         }
         let mut status = self.status.subscribe();
         // Wait for a known successor, since having no leader may only mean an election.
-        let moved = status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.id));
-        matches!(timeout(STEP_DOWN_TIMEOUT, moved).await, Ok(Ok(_)))
+        let transferred =
+            status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.id));
+        matches!(timeout(STEP_DOWN_TIMEOUT, transferred).await, Ok(Ok(_)))
     }
 }
 

@@ -25,7 +25,7 @@ use crate::status::{Role, Server, Status};
 use crate::types::Types;
 
 /// Spawns the observer tasks on openraft's thread, with which they end.
-pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
+pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
     register_gauges(&core.status, metrics);
     let log = core.log_status.clone();
     metrics.register_gauge_fn(
@@ -47,7 +47,7 @@ pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
     observer.refresh();
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
-    drop(handle.spawn(compact_by_size(core.clone(), told)));
+    drop(handle.spawn(compact_by_size(core.clone(), progress)));
     drop(handle.spawn(step_down_while_disk_full(core.clone())));
 }
 
@@ -63,16 +63,16 @@ async fn step_down_while_disk_full(core: Core) {
 }
 
 /// Triggers snapshots and log purges by bytes applied. openraft does the same by entry count.
-async fn compact_by_size(core: Core, told: ApplyProgress) {
+async fn compact_by_size(core: Core, progress: ApplyProgress) {
     let raft = &core.openraft;
     loop {
-        told.compaction_check.notified().await;
+        progress.compaction_check.notified().await;
         // A trigger fails only once openraft has stopped.
-        if told.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
+        if progress.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
             return;
         }
         // Entries that no snapshot covers are retained.
-        let purge_to = told.applied_bytes().purge_index();
+        let purge_to = progress.applied_bytes().purge_index();
         if let Some(index) = purge_to
             && raft.trigger().purge_log(index.0).await.is_err()
         {
@@ -83,24 +83,24 @@ async fn compact_by_size(core: Core, told: ApplyProgress) {
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
 fn register_gauges(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
-    let show = |name, help, read: fn(&Status) -> u64| {
+    let register_gauge = |name, help, read: fn(&Status) -> u64| {
         let status = status.subscribe();
         metrics.register_gauge_fn(name, help, move || read(&status.borrow()) as f64);
     };
     let help = "Current Raft term";
-    show("raft_term", help, |status| status.term);
+    register_gauge("raft_term", help, |status| status.term);
     let help = "Index of the last log entry";
-    show("raft_last_log_index", help, |status| status.last_log.0);
+    register_gauge("raft_last_log_index", help, |status| status.last_log.0);
     let help = "Index of the last committed entry";
-    show("raft_commit_index", help, |status| status.committed.0);
+    register_gauge("raft_commit_index", help, |status| status.committed.0);
     let help = "Index of the last applied entry";
-    show("raft_applied_index", help, |status| status.applied.0);
+    register_gauge("raft_applied_index", help, |status| status.applied.0);
     let help = "1 while this server is the leader, else 0";
-    show("raft_is_leader", help, |status| {
+    register_gauge("raft_is_leader", help, |status| {
         u64::from(status.is_leader())
     });
     let help = "1 once Raft has stopped here: writes fail, reads are served from memory";
-    show("raft_stopped", help, |status| {
+    register_gauge("raft_stopped", help, |status| {
         u64::from(status.role == Role::Stopped)
     });
 }
@@ -231,24 +231,24 @@ impl Observer {
     /// for the first applied index.
     fn publish(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
-        self.core.status.send_if_modified(|told| {
+        self.core.status.send_if_modified(|progress| {
             // Leaders and followers measure contact differently. A server that has just changed
             // role has no measurement yet, but its state is no older than before.
-            status.last_heard = status.last_heard.max(told.last_heard);
-            if status.leader != told.leader {
+            status.last_heard = status.last_heard.max(progress.last_heard);
+            if status.leader != progress.leader {
                 self.log_leader(&status);
             }
-            let same = status.role == told.role
-                && status.term == told.term
-                && status.leader == told.leader
-                && status.leader_address == told.leader_address
-                && status.leader_lost == told.leader_lost
-                && status.servers == told.servers
-                && status.joint_consensus == told.joint_consensus
-                && status.log_incomplete == told.log_incomplete
-                && (status.applied == Index::ZERO) == (told.applied == Index::ZERO);
+            let same = status.role == progress.role
+                && status.term == progress.term
+                && status.leader == progress.leader
+                && status.leader_address == progress.leader_address
+                && status.leader_lost == progress.leader_lost
+                && status.servers == progress.servers
+                && status.joint_consensus == progress.joint_consensus
+                && status.log_incomplete == progress.log_incomplete
+                && (status.applied == Index::ZERO) == (progress.applied == Index::ZERO);
             // Always store it, so that readers see fresh indexes even without a notification.
-            *told = Arc::new(status);
+            *progress = Arc::new(status);
             !same
         });
     }

@@ -64,12 +64,12 @@ pub(crate) async fn start(
         .build()
         .map_err(StartError::Thread)?;
     let (ready, started) = oneshot::channel();
-    let (metrics, own_tasks) = (metrics.clone(), tasks.clone());
+    let (metrics, thread_tasks) = (metrics.clone(), tasks.clone());
     let main = async move {
         // Opened on the new thread, so that openraft spawns its tasks on that runtime.
-        let opened = open(storage, writer, network_parts, &metrics, &own_tasks).await;
-        let stopping = own_tasks.stopping();
-        drop((metrics, own_tasks));
+        let opened = open(storage, writer, network_parts, &metrics, &thread_tasks).await;
+        let stopping = thread_tasks.stopping();
+        drop((metrics, thread_tasks));
         run(opened, ready, stopping).await;
     };
     tasks
@@ -130,8 +130,8 @@ async fn open(
     let last = log.last_log_id();
     let recovered = recover(writer, loaded, &mut log).await;
     let (writer, position) = recovered.map_err(log_error)?;
-    let told = ApplyProgress::new(metrics);
-    let machine = StateMachine::start(writer, position, snapshots.clone(), told.clone(), tasks);
+    let progress = ApplyProgress::new(metrics);
+    let machine = StateMachine::start(writer, position, snapshots.clone(), progress.clone(), tasks);
     let machine = machine.map_err(StartError::Thread)?;
     let raft_config = timers::config(config.multiplier, config.compaction).validate();
     let raft_config = Arc::new(raft_config.map_err(log_error)?);
@@ -143,9 +143,9 @@ async fn open(
     // right after the start.
     if let Some(last) = last {
         let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
-        let told = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
-        let told = wait.metrics(told, "the stored log is reported");
-        told.await.map_err(log_error)?;
+        let progress = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
+        let progress = wait.metrics(progress, "the stored log is reported");
+        progress.await.map_err(log_error)?;
     }
     let timers = Timers::new(config.multiplier);
     let core = Core {
@@ -153,7 +153,7 @@ async fn open(
         openraft: raft,
         peer_client,
         status: watch::channel(Arc::default()).0,
-        applied: told.applied.clone(),
+        applied: progress.applied.clone(),
         timers,
         hold_timeout: config.hold_timeout,
         write_timeout: config.queue_limits.deadline,
@@ -163,7 +163,7 @@ async fn open(
         vote_guard: Arc::new(vote_guard),
         last_heard: Arc::default(),
     };
-    observe::start(&core, told, metrics);
+    observe::start(&core, progress, metrics);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     // Just before it stopped, this server may have promised a leader not to vote for another during
     // the lease.

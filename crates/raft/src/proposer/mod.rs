@@ -165,8 +165,8 @@ pub(super) fn start(
     let (queue, queued) = mpsc::channel(limits.max_queue_length);
     let (inbox, forwarded) = mpsc::channel(MAX_FORWARDED_BATCHES);
     register_queue_gauge(&queue, metrics);
-    let sender = Batcher::new(core.clone(), limits.max_batch_length);
-    drop(tokio::runtime::Handle::current().spawn(sender.run(queued, forwarded)));
+    let batcher = Batcher::new(core.clone(), limits.max_batch_length);
+    drop(tokio::runtime::Handle::current().spawn(batcher.run(queued, forwarded)));
     let backlog = Quota::new(MAX_BACKLOG_BYTES);
     let proposer = Proposer {
         queue,

@@ -94,15 +94,15 @@ async fn full_queue_rejects_and_slow_queue_times_out() {
         deadline: Some(Duration::from_secs(3)),
         ..RequestContext::default()
     };
-    let (waiting, refused) = tokio::join!(
+    let (waiting, rejected) = tokio::join!(
         proposer.propose(&context, command()),
         proposer.propose(&context, command())
     );
     let limit = Duration::from_secs(3);
     assert_eq!(waiting, Err(ProposeError::Deadline { limit }));
-    assert_eq!(refused, Err(ProposeError::Busy { limit: 1 }));
-    let counts = &proposer.metrics;
-    assert_eq!((counts.rejected.get(), counts.timeouts.get()), (1, 1));
+    assert_eq!(rejected, Err(ProposeError::Busy { limit: 1 }));
+    let metrics = &proposer.metrics;
+    assert_eq!((metrics.rejected.get(), metrics.timeouts.get()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,9 +160,9 @@ async fn command_waits_for_a_leader_up_to_the_hold_timeout() {
     let outcome = raft.propose(&context, command()).await;
     assert_eq!(outcome, Err(ProposeError::NoLeader));
     assert!(start.elapsed() >= Duration::from_millis(300));
-    let (outcome, founded) =
+    let (outcome, bootstrapped) =
         tokio::join!(raft.propose(&context, command()), raft.bootstrap(servers));
-    assert_eq!(founded, Ok(()));
+    assert_eq!(bootstrapped, Ok(()));
     assert_eq!(outcome, Ok(Outcome::applied(Index(2))));
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }

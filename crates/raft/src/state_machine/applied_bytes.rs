@@ -81,41 +81,41 @@ mod tests {
 
     #[test]
     fn snapshot_is_due_from_the_threshold_until_it_is_taken() {
-        let mut volume = AppliedBytes::new(800);
+        let mut applied = AppliedBytes::new(800);
         for index in 1..=7 {
-            assert!(volume.add(Index(index), 100));
-            assert!(!volume.is_snapshot_due());
+            assert!(applied.add(Index(index), 100));
+            assert!(!applied.is_snapshot_due());
         }
-        assert!(!volume.add(Index(8), 99));
-        assert!(volume.add(Index(9), 1) && volume.is_snapshot_due());
-        assert!(volume.add(Index(10), 100) && volume.is_snapshot_due());
-        volume.begin_snapshot();
-        assert!(!volume.is_snapshot_due());
-        assert!(volume.add(Index(11), 800) && volume.is_snapshot_due());
+        assert!(!applied.add(Index(8), 99));
+        assert!(applied.add(Index(9), 1) && applied.is_snapshot_due());
+        assert!(applied.add(Index(10), 100) && applied.is_snapshot_due());
+        applied.begin_snapshot();
+        assert!(!applied.is_snapshot_due());
+        assert!(applied.add(Index(11), 800) && applied.is_snapshot_due());
     }
 
     #[test]
     fn retention_is_bounded_by_bytes() {
-        let mut volume = AppliedBytes::new(800);
+        let mut applied = AppliedBytes::new(800);
         for index in 1..=8 {
-            volume.add(Index(index), 100);
-            assert_eq!(volume.purge_index(), None);
+            applied.add(Index(index), 100);
+            assert_eq!(applied.purge_index(), None);
         }
         for index in 9..=1_000 {
-            volume.add(Index(index), 100);
-            assert_eq!(volume.purge_index(), Some(Index(index - 8)));
-            assert!(volume.marks.len() <= 9);
+            applied.add(Index(index), 100);
+            assert_eq!(applied.purge_index(), Some(Index(index - 8)));
+            assert!(applied.marks.len() <= 9);
         }
         // One entry larger than the whole threshold.
-        volume.add(Index(1_001), 5_000);
-        assert_eq!(volume.purge_index(), Some(Index(1_000)));
+        applied.add(Index(1_001), 5_000);
+        assert_eq!(applied.purge_index(), Some(Index(1_000)));
     }
 
     #[test]
     fn many_small_entries_share_a_mark() {
-        let mut volume = AppliedBytes::new(800);
-        let checks = (1..=1_000).filter(|index| volume.add(Index(*index), 1));
+        let mut applied = AppliedBytes::new(800);
+        let checks = (1..=1_000).filter(|index| applied.add(Index(*index), 1));
         assert_eq!(checks.count(), 10);
-        assert_eq!(volume.purge_index(), Some(Index(200)));
+        assert_eq!(applied.purge_index(), Some(Index(200)));
     }
 }

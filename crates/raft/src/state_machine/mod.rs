@@ -257,10 +257,10 @@ impl RaftStateMachine<Types> for StateMachine {
                 io::ErrorKind::InvalidData | io::ErrorKind::NotFound
             )
         };
-        let (read, state) = retry(&self.progress, is_fatal, load).await?;
+        let (stored_meta, state) = retry(&self.progress, is_fatal, load).await?;
         let snapshots = self.snapshots.clone();
         // Persist before publishing, so that a restart never goes back to an older state.
-        let persist = move || snapshots.persist(&read, snapshot.clone());
+        let persist = move || snapshots.persist(&stored_meta, snapshot.clone());
         retry(&self.progress, is_fatal, persist).await?;
         let index = index_of(meta.last_log_id);
         self.thread.install(index, state).await?;

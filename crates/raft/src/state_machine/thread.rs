@@ -132,9 +132,9 @@ impl Applier {
             self.progress.applied.send_replace(last);
         }
         let mut outcomes = outcomes.into_iter();
-        let each = is_command.into_iter();
-        Ok(each
-            .map(|is| if is { outcomes.next() } else { None })
+        let flags = is_command.into_iter();
+        Ok(flags
+            .map(|has_command| if has_command { outcomes.next() } else { None })
             .collect())
     }
 
@@ -150,11 +150,11 @@ impl Applier {
 }
 
 /// Logs a fatal apply error with its remedy, and returns it.
-pub(super) fn fatal_error(what: String) -> io::Error {
+pub(super) fn fatal_error(cause: String) -> io::Error {
     tracing::error!(
-        "{what}; this server accepts no more writes, but still serves reads from memory. Run the \
+        "{cause}; this server accepts no more writes, but still serves reads from memory. Run the \
          release that the other servers run; if it is the same, move this server's data directory \
          away and start it again: it then gets everything from the others"
     );
-    io::Error::other(what)
+    io::Error::other(cause)
 }

@@ -72,8 +72,8 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
-    let follows = |server: &&TestServer| server.id() != leader;
-    let follower = cluster.servers.iter().find(follows).unwrap();
+    let is_follower = |server: &&TestServer| server.id() != leader;
+    let follower = cluster.servers.iter().find(is_follower).unwrap();
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
     let mut request = openraft::raft::VoteRequest::new(vote, Some(position(term, 1_000)));
     request.leadership_transfer = true;

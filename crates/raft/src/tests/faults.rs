@@ -77,14 +77,14 @@ async fn follower_cut_off_from_the_leader_does_not_disrupt_it() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
-    let deaf = cluster
+    let cut_off = cluster
         .servers
         .iter()
         .find(|server| server.id() != leader)
         .unwrap();
-    cluster.network.cut(leader, deaf.id());
+    cluster.network.cut(leader, cut_off.id());
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
-    assert_eq!(deaf.status().leader, None);
+    assert_eq!(cut_off.status().leader, None);
     let now = cluster.leader().await;
     assert_eq!((now.id(), now.status().term), (leader, term));
     now.write().await;
@@ -128,29 +128,30 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
 async fn follower_behind_the_purged_log_gets_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
-    let away = cluster
+    let lagging = cluster
         .servers
         .iter()
         .position(|server| server.id() != leader)
         .unwrap();
-    let id = cluster.servers[away].id();
+    let id = cluster.servers[lagging].id();
     cluster.network.isolate(id);
     let leader = cluster.leader().await;
     for _ in 0..50 {
         leader.write().await;
     }
-    let library = leader.raft.node.core.openraft.clone();
+    let openraft = leader.raft.node.core.openraft.clone();
     let position = leader.reader.applied().0;
-    library.trigger().snapshot().await.unwrap();
-    let made = library.wait(Some(TIMEOUT));
-    made.metrics(
-        |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
-        "snapshot",
-    )
-    .await
-    .unwrap();
-    library.trigger().purge_log(position).await.unwrap();
-    library
+    openraft.trigger().snapshot().await.unwrap();
+    let waiter = openraft.wait(Some(TIMEOUT));
+    waiter
+        .metrics(
+            |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
+            "snapshot",
+        )
+        .await
+        .unwrap();
+    openraft.trigger().purge_log(position).await.unwrap();
+    openraft
         .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "purged")
         .await
@@ -158,7 +159,7 @@ async fn follower_behind_the_purged_log_gets_a_snapshot() {
     let last = leader.write().await;
     cluster.network.heal();
     cluster.converge().await;
-    assert!(cluster.servers[away].reader.applied() >= last);
+    assert!(cluster.servers[lagging].reader.applied() >= last);
     assert_eq!(cluster.network.snapshots(), 1);
     cluster.stop().await;
 }

@@ -19,7 +19,8 @@ use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use record::{
-    Keys, Operation as Asked, OperationCounts, OperationOutcome, assert_linearizable, client, count,
+    Keys, Operation as ClientOperation, OperationCounts, OperationOutcome, assert_linearizable,
+    client, count,
 };
 
 use herald_store::catalog::Registration;
@@ -95,12 +96,12 @@ async fn read_key(server: &TestServer, key: &str, consistency: Consistency) -> O
     }
 }
 
-async fn execute(server: &TestServer, key: &str, asked: Asked) -> OperationOutcome {
-    match asked {
-        Asked::Register(port) => write_key(server, register(key, port)).await,
-        Asked::Deregister => write_key(server, deregister(key)).await,
-        Asked::Read => read_key(server, key, Consistency::Consistent).await,
-        Asked::ReadLeased => read_key(server, key, Consistency::Default).await,
+async fn execute(server: &TestServer, key: &str, operation: ClientOperation) -> OperationOutcome {
+    match operation {
+        ClientOperation::Register(port) => write_key(server, register(key, port)).await,
+        ClientOperation::Deregister => write_key(server, deregister(key)).await,
+        ClientOperation::Read => read_key(server, key, Consistency::Consistent).await,
+        ClientOperation::ReadLeased => read_key(server, key, Consistency::Default).await,
     }
 }
 
@@ -128,8 +129,8 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
             network.set_faults(0, Duration::from_millis(2));
         }
     }
-    let pause = random.random_range(50..900);
-    tokio::time::sleep(Duration::from_millis(pause)).await;
+    let delay = random.random_range(50..900);
+    tokio::time::sleep(Duration::from_millis(delay)).await;
 }
 
 /// Runs clients against three or five servers until all faults are over, then checks every history.
@@ -151,18 +152,18 @@ async fn run_schedule(seed: u64) -> OperationCounts {
     let clients = (0..KEYS * CLIENTS).map(|number| {
         let random = StdRng::seed_from_u64(random.random());
         let (cluster, running) = (&cluster, &running);
-        let carry_out = async move |random: &mut StdRng, key: &str, asked| {
+        let run_operation = async move |random: &mut StdRng, key: &str, operation| {
             let server = &cluster.servers[random.random_range(0..cluster.servers.len())];
-            let pause = Duration::from_millis(random.random_range(0..40));
-            tokio::time::sleep(pause).await;
-            execute(server, key, asked).await
+            let delay = Duration::from_millis(random.random_range(0..40));
+            tokio::time::sleep(delay).await;
+            execute(server, key, operation).await
         };
         client(
             number,
             &keys[number % KEYS],
             random,
             || running.get(),
-            carry_out,
+            run_operation,
         )
     });
     let clients = join_all(clients.collect::<Vec<_>>());
@@ -173,14 +174,14 @@ async fn run_schedule(seed: u64) -> OperationCounts {
         cluster.network.heal();
         cluster.network.set_faults(0, Duration::from_millis(2));
         eventually("a leader is elected again", async || {
-            let ending = read_key(&cluster.servers[0], "a", Consistency::Consistent).await;
-            ending != OperationOutcome::Unknown
+            let outcome = read_key(&cluster.servers[0], "a", Consistency::Consistent).await;
+            outcome != OperationOutcome::Unknown
         })
         .await;
         // The faults may have left no time with a leader, and an empty history proves nothing.
         eventually("each kind of operation succeeds", async || {
             let counts = count(&keys);
-            counts.changes > 0 && counts.reads > 0 && counts.leased > 0
+            counts.writes > 0 && counts.reads > 0 && counts.leased > 0
         })
         .await;
         running.set(false);
@@ -189,7 +190,7 @@ async fn run_schedule(seed: u64) -> OperationCounts {
     cluster.converge().await;
     for (key, history) in keys.iter().flat_map(Keys::all) {
         for server in &cluster.servers {
-            let number = history.record_call(Asked::Read, usize::MAX);
+            let number = history.record_call(ClientOperation::Read, usize::MAX);
             history.record_outcome(number, read_local(server, &key));
         }
     }
@@ -198,24 +199,24 @@ async fn run_schedule(seed: u64) -> OperationCounts {
 }
 
 fn env_setting(name: &str, default: u64) -> u64 {
-    let given = std::env::var(name).ok();
-    given.map_or(default, |text| text.parse().unwrap())
+    let configured = std::env::var(name).ok();
+    configured.map_or(default, |text| text.parse().unwrap())
 }
 
 #[tokio::test]
 async fn reads_and_writes_are_linearizable_under_network_faults() {
     let first = env_setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
     let schedules = env_setting("HERALD_HISTORY_SCHEDULES", 4);
-    let together = env_setting("HERALD_HISTORY_TOGETHER", 1);
+    let concurrency = env_setting("HERALD_HISTORY_TOGETHER", 1);
     let mut done = 0;
     while done < schedules {
-        let seeds = (done..schedules.min(done + together)).map(|number| first + number);
+        let seeds = (done..schedules.min(done + concurrency)).map(|number| first + number);
         join_all(seeds.map(async |seed| {
             eprintln!("HERALD_HISTORY_SEED={seed} begins");
             let counts = run_schedule(seed).await;
             eprintln!("HERALD_HISTORY_SEED={seed}: {counts:?}");
         }))
         .await;
-        done += together;
+        done += concurrency;
     }
 }

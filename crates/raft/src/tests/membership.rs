@@ -194,10 +194,10 @@ async fn interrupted_change_can_be_completed() {
         .await;
     assert_eq!(added, Ok(()));
     network.isolate(id);
-    let library = leader.raft.node.core.openraft.clone();
+    let openraft = leader.raft.node.core.openraft.clone();
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     tokio::select! {
-        changed = library.change_membership(promote, true) => panic!("{changed:?}"),
+        changed = openraft.change_membership(promote, true) => panic!("{changed:?}"),
         () = eventually("joint consensus begins", async || leader.status().joint_consensus) => {}
     }
     network.heal();
@@ -208,7 +208,7 @@ async fn interrupted_change_can_be_completed() {
             .all(|it| it.reader.applied() >= index && it.status().joint_consensus)
     })
     .await;
-    let vote = |server: &TestServer| {
+    let has_two_voters = |server: &TestServer| {
         let status = server.status();
         !status.joint_consensus && status.servers.iter().filter(|it| it.voter).count() == 2
     };
@@ -225,7 +225,7 @@ async fn interrupted_change_can_be_completed() {
         Ok(())
     );
     eventually("joint consensus ends with two voters", async || {
-        vote(leader) && vote(&second)
+        has_two_voters(leader) && has_two_voters(&second)
     })
     .await;
     // With no change in progress, it has no effect.
@@ -236,7 +236,7 @@ async fn interrupted_change_can_be_completed() {
             .await,
         Ok(())
     );
-    assert!(vote(leader) && leader.write().await > index);
+    assert!(has_two_voters(leader) && leader.write().await > index);
     second.stop().await;
     cluster.stop().await;
 }

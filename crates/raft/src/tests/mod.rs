@@ -124,8 +124,8 @@ struct Cluster {
 }
 
 fn seed() -> u64 {
-    let given = std::env::var("HERALD_TEST_SEED").ok();
-    let seed = given.map_or_else(rand::random, |seed| seed.parse().unwrap());
+    let configured = std::env::var("HERALD_TEST_SEED").ok();
+    let seed = configured.map_or_else(rand::random, |seed| seed.parse().unwrap());
     eprintln!("HERALD_TEST_SEED={seed}");
     seed
 }
@@ -158,8 +158,8 @@ impl Cluster {
         let servers = servers
             .map(|config| (config.id, config.peer.clone()))
             .collect();
-        let founder = cluster.servers.first().unwrap();
-        founder.raft.bootstrap(servers).await.unwrap();
+        let first = cluster.servers.first().unwrap();
+        first.raft.bootstrap(servers).await.unwrap();
         cluster.leader().await;
         cluster
     }
@@ -175,13 +175,13 @@ impl Cluster {
 
     /// Waits until any server is the leader, and returns it.
     async fn leader(&mut self) -> &TestServer {
-        let leads = |server: &&TestServer| server.status().is_leader();
+        let is_leader = |server: &&TestServer| server.status().is_leader();
         let servers = &self.servers;
         let waited = eventually("a leader is elected", async || {
-            servers.iter().any(|one| leads(&one))
+            servers.iter().any(|one| is_leader(&one))
         });
         waited.await;
-        let leader = self.servers.iter().find(leads);
+        let leader = self.servers.iter().find(is_leader);
         leader.expect("a leader was just elected")
     }
 

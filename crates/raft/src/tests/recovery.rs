@@ -35,8 +35,8 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     assert_eq!(first.status().servers.len(), 1);
     assert!(first.write().await > index);
     let second = TestServer::start(second, &network).await.unwrap();
-    let learns = MembershipChange::AddLearner(second.id(), second.config.peer.clone());
-    first.raft.change_membership(learns).await.unwrap();
+    let add_learner = MembershipChange::AddLearner(second.id(), second.config.peer.clone());
+    first.raft.change_membership(add_learner).await.unwrap();
     let has_all = async || second.reader.applied() > index;
     eventually("the second has everything", has_all).await;
     // A server with its old log belongs to a different cluster.

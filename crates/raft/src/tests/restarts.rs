@@ -10,18 +10,19 @@ use crate::types::{Proposal, Types};
 
 /// Takes a snapshot of everything applied, and purges the log up to it.
 async fn compact(server: &TestServer) {
-    let library = &server.raft.node.core.openraft;
+    let openraft = &server.raft.node.core.openraft;
     let position = server.reader.applied().0;
-    library.trigger().snapshot().await.unwrap();
-    let made = library.wait(Some(TIMEOUT));
-    made.metrics(
-        |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
-        "snapshot",
-    )
-    .await
-    .unwrap();
-    library.trigger().purge_log(position).await.unwrap();
-    library
+    openraft.trigger().snapshot().await.unwrap();
+    let waiter = openraft.wait(Some(TIMEOUT));
+    waiter
+        .metrics(
+            |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
+            "snapshot",
+        )
+        .await
+        .unwrap();
+    openraft.trigger().purge_log(position).await.unwrap();
+    openraft
         .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "purged")
         .await
@@ -139,15 +140,12 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     let leader = cluster.leader().await.id();
     let others: Vec<_> = cluster.servers.iter().map(TestServer::id).collect();
     let others: Vec<_> = others.into_iter().filter(|id| *id != leader).collect();
-    let (behind, forgetful) = (others[0], others[1]);
+    let (behind, wiped) = (others[0], others[1]);
     cluster.network.isolate(behind);
     let last = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
-    let forgotten = configs
-        .iter()
-        .find(|config| config.id == forgetful)
-        .unwrap();
-    std::fs::remove_dir_all(forgotten.directory.as_ref().unwrap()).unwrap();
+    let wiped_config = configs.iter().find(|config| config.id == wiped).unwrap();
+    std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
     let position = configs
         .iter()
         .position(|config| config.id == leader)
@@ -173,10 +171,7 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     cluster.converge().await;
     // Having caught up, the server votes again.
     let others: Vec<_> = cluster.servers.iter().collect();
-    let voter = others
-        .iter()
-        .find(|server| server.id() == forgetful)
-        .unwrap();
+    let voter = others.iter().find(|server| server.id() == wiped).unwrap();
     cluster.network.isolate(leader);
     eventually("another server becomes the leader", async || {
         let mut leads = others.iter().filter(|server| server.id() != leader);
@@ -216,7 +211,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     cluster.converge().await;
     let leader = cluster.leader().await.id();
     let mut others = (1..=3).map(ServerId).filter(|id| *id != leader);
-    let (behind, forgetful) = (others.next().unwrap(), others.next().unwrap());
+    let (behind, wiped) = (others.next().unwrap(), others.next().unwrap());
     cluster.network.isolate(behind);
     let last = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
@@ -224,11 +219,11 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         let position = configs.iter().position(|config| config.id == id);
         configs.remove(position.unwrap())
     };
-    let (up_to_date, behind, forgetful) = (take(leader), take(behind), take(forgetful));
-    let path = forgetful.directory.clone().unwrap();
+    let (up_to_date, behind, wiped) = (take(leader), take(behind), take(wiped));
+    let path = wiped.directory.clone().unwrap();
     std::fs::remove_dir_all(&path).unwrap();
     let network = SimulatedNetwork::new(seed());
-    let alone = TestServer::start(forgetful, &network).await.unwrap();
+    let alone = TestServer::start(wiped, &network).await.unwrap();
     let response = alone
         .raft
         .node
@@ -240,8 +235,8 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         status.is_initialized() && status.log_incomplete
     })
     .await;
-    let forgetful = alone.stop().await;
-    let mut cluster = Cluster::without_bootstrap(vec![behind, forgetful]).await;
+    let wiped = alone.stop().await;
+    let mut cluster = Cluster::without_bootstrap(vec![behind, wiped]).await;
     assert!(cluster.servers[1].status().log_incomplete);
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -298,18 +293,18 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
     let mut cluster = Cluster::start(1).await;
     let server = cluster.leader().await;
     let last = server.write().await;
-    let library = &server.raft.node.core.openraft;
-    let shown = |text: &str| server.metrics.to_prometheus().contains(text);
+    let openraft = &server.raft.node.core.openraft;
+    let has_metric = |text: &str| server.metrics.to_prometheus().contains(text);
     assert!(
-        shown("raft_stopped 0"),
+        has_metric("raft_stopped 0"),
         "{}",
         server.metrics.to_prometheus()
     );
     let unreadable = Proposal(bytes::Bytes::from_static(b"of a newer release"));
-    assert!(library.client_write(unreadable).await.is_err());
+    assert!(openraft.client_write(unreadable).await.is_err());
     eventually("Raft stops", async || server.status().role == Role::Stopped).await;
     assert!(
-        shown("raft_stopped 1"),
+        has_metric("raft_stopped 1"),
         "{}",
         server.metrics.to_prometheus()
     );

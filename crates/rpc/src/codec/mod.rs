@@ -162,13 +162,13 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
 
     /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
-        let held = self.reservation.as_ref().map_or(0, Reservation::units);
+        let reserved = self.reservation.as_ref().map_or(0, Reservation::units);
         // The first read is free, so that small requests do not wait for large ones.
-        if self.buffer.len() >= (held + 1) * CHUNK_BYTES {
+        if self.buffer.len() >= (reserved + 1) * CHUNK_BYTES {
             let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one());
             let chunk = chunk.await.map_err(|_| FrameError::Memory)?;
             match &mut self.reservation {
-                Some(held) => held.merge(chunk),
+                Some(reserved) => reserved.merge(chunk),
                 None => self.reservation = Some(chunk),
             }
         }
@@ -182,8 +182,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
 
     /// Reads into a stack buffer first, so that a waiting stream holds no heap memory.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut space = [const { MaybeUninit::uninit() }; CHUNK_BYTES];
-        let mut bytes = ReadBuf::uninit(&mut space);
+        let mut scratch = [const { MaybeUninit::uninit() }; CHUNK_BYTES];
+        let mut bytes = ReadBuf::uninit(&mut scratch);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut bytes))?;
         self.buffer.extend_from_slice(bytes.filled());
         Poll::Ready(Ok(bytes.filled().len()))

@@ -155,10 +155,10 @@ impl Listener {
     }
 
     fn start(self, handlers: Handlers, rpc_metrics: RpcMetrics, tasks: &Tasks) {
-        let clients =
+        let limiter =
             ConnectionLimiter::new(self.config.max_connections, self.max_conns_per_client);
         let server = build_server(self.config, handlers, self.disconnects, rpc_metrics, tasks);
-        tasks.spawn(accept_loop(self.socket, server, clients));
+        tasks.spawn(accept_loop(self.socket, server, limiter));
     }
 }
 
@@ -210,15 +210,15 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-async fn accept_loop(socket: TcpListener, server: Arc<Server>, clients: Arc<ConnectionLimiter>) {
+async fn accept_loop(socket: TcpListener, server: Arc<Server>, limiter: Arc<ConnectionLimiter>) {
     let mut logged = false;
     let rejection_log = RejectionLog::default();
     loop {
         match socket.accept().await {
             Ok((connection, peer)) => {
                 logged = false;
-                if let Err(full) = admit(connection, peer, &server, &clients) {
-                    rejection_log.warn(full, peer.ip());
+                if let Err(limit) = admit(connection, peer, &server, &limiter) {
+                    rejection_log.warn(limit, peer.ip());
                 }
             }
             Err(error) => {
@@ -241,20 +241,20 @@ fn admit(
     connection: TcpStream,
     peer: SocketAddr,
     server: &Arc<Server>,
-    clients: &Arc<ConnectionLimiter>,
+    limiter: &Arc<ConnectionLimiter>,
 ) -> Result<(), LimitReached> {
-    let permit = clients.try_acquire(peer.ip()).inspect_err(|full| {
-        let reason = match full {
+    let permit = limiter.try_acquire(peer.ip()).inspect_err(|limit| {
+        let reason = match limit {
             LimitReached::All => RejectReason::Connections,
             LimitReached::Client => RejectReason::ClientConnections,
         };
         server.metrics.rejected.with([reason.into()]).inc();
     })?;
-    let serving = Arc::clone(server);
+    let task_server = Arc::clone(server);
     server.tasks.spawn(async move {
         // The permit is held until the connection closes.
-        let _open = (GaugeGuard::new(&serving.metrics.open), permit);
-        serving.serve(connection, peer).await;
+        let _open = (GaugeGuard::new(&task_server.metrics.open), permit);
+        task_server.serve(connection, peer).await;
     });
     Ok(())
 }
@@ -265,13 +265,13 @@ fn admit(
 struct RejectionLog(OncePerAddress);
 
 impl RejectionLog {
-    fn warn(&self, full: LimitReached, address: IpAddr) {
+    fn warn(&self, limit: LimitReached, address: IpAddr) {
         // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
         let address = address.to_canonical();
         if !self.0.should_log(address) {
             return;
         }
-        match full {
+        match limit {
             LimitReached::Client => tracing::warn!(
                 "rejected a connection from {address}: the per-address limit is reached \
                  (limits.rpc_max_conns_per_client, lower if ulimit -n is low); agents there cannot \

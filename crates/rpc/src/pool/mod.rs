@@ -225,20 +225,20 @@ impl Inner {
         let started = clock::now();
         let server = self.server_state(address);
         // Nothing has been sent yet, so an eviction here is a `Connect` error and safe to retry.
-        let ready = tokio::select! {
+        let checkout = tokio::select! {
             biased;
-            ready = self.checkout(&server, permits, deadline) => ready,
+            checkout = self.checkout(&server, permits, deadline) => checkout,
             () = server.evicted.cancelled() => Err(evicted_error()),
         };
-        let mut ready = ready.map_err(|source| CallError::Connect {
+        let mut checkout = checkout.map_err(|source| CallError::Connect {
             server: address,
             source,
         })?;
-        let mux = Arc::clone(&ready.mux);
+        let mux = Arc::clone(&checkout.mux);
         // Stops the idle timer from dropping the mux during a long blocking query.
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
-        let response = mux.exchange(&mut ready.stream, method, body, max_bytes);
+        let response = mux.exchange(&mut checkout.stream, method, body, max_bytes);
         let timed_out = |_| {
             Err(CallError::Deadline(
                 deadline.saturating_duration_since(started),
@@ -253,11 +253,11 @@ impl Inner {
         if let Err(CallError::Remote(_)) = &result {
             // Close the stream cleanly, as Consul agents do. If that times out, dropping it resets
             // it.
-            drop(timeout_at(deadline, ready.stream.stream().shutdown()).await);
+            drop(timeout_at(deadline, checkout.stream.stream().shutdown()).await);
         }
         // After an error the stream may hold half a response, so it is dropped, not reused.
         let result = result?;
-        mux.recycle(ready.stream, self.config.max_idle_streams);
+        mux.recycle(checkout.stream, self.config.max_idle_streams);
         Ok(result)
     }
 
@@ -272,8 +272,8 @@ impl Inner {
         let permit = permit
             .map_err(|_| permit_timeout_error())?
             .map_err(io::Error::other)?;
-        let found = timeout_at(deadline, self.open_stream(server)).await;
-        let (mux, stream) = found.unwrap_or_else(|_| Err(dial::timeout_error(server.address)))?;
+        let opened = timeout_at(deadline, self.open_stream(server)).await;
+        let (mux, stream) = opened.unwrap_or_else(|_| Err(dial::timeout_error(server.address)))?;
         // `timeout_at` ignores the deadline if its future is immediately ready.
         if clock::now() >= deadline {
             return Err(dial::timeout_error(server.address));

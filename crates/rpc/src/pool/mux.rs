@@ -99,7 +99,7 @@ impl Mux {
     /// Any [`CallError`] except `Connect`. The stream is unusable afterwards.
     pub(super) async fn exchange(
         &self,
-        incoming: &mut ValueReader<Stream>,
+        reader: &mut ValueReader<Stream>,
         method: &str,
         body: &[u8],
         max_bytes: usize,
@@ -108,7 +108,7 @@ impl Mux {
             method: method.to_owned(),
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
         };
-        let response = round_trip(incoming, &request, body, max_bytes).await;
+        let response = round_trip(reader, &request, body, max_bytes).await;
         let (header, result) =
             response.map_err(|error| CallError::Broken(to_consul_error(error)))?;
         // Calls on a stream are sequential, so a mismatch means the stream is out of sync.
@@ -161,7 +161,7 @@ impl Drop for InFlightGuard<'_> {
 
 /// Sends a request in a single write and reads the response.
 async fn round_trip(
-    incoming: &mut ValueReader<Stream>,
+    reader: &mut ValueReader<Stream>,
     header: &RequestHeader,
     body: &[u8],
     max_bytes: usize,
@@ -169,16 +169,16 @@ async fn round_trip(
     let mut request = Vec::with_capacity(64 + header.method.len() + body.len());
     header.write(&mut request);
     request.extend_from_slice(body);
-    incoming.stream().write_all(&request).await?;
+    reader.stream().write_all(&request).await?;
     // Free the copy before what may be a long blocking query.
     drop(request);
     let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let header = incoming
+    let header = reader
         .next_value(MAX_HEADER_BYTES + MAX_ERROR_BYTES)
         .await?;
     let header = ResponseHeader::read(&header.ok_or_else(eof)?)?;
     // An error response has a body too, so it is always read.
-    let result = incoming.next_value(max_bytes).await?.ok_or_else(eof)?;
+    let result = reader.next_value(max_bytes).await?.ok_or_else(eof)?;
     Ok((header, result))
 }
 

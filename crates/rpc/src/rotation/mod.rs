@@ -268,14 +268,14 @@ impl Caller {
         loop {
             let (body, sent) = (body(), clock::now());
             // Boxed to keep the future of non-blocking calls small.
-            let silent = async { Box::pin(self.pool.wait_until_unresponsive(server)).await };
+            let unresponsive = async { Box::pin(self.pool.wait_until_unresponsive(server)).await };
             let error = tokio::select! {
                 biased;
                 result = self.pool.call(server, method, &body, deadline) => match result {
                     Ok(result) => return Ok(result),
                     Err(error) => error,
                 },
-                () = silent, if self.is_blocking => {
+                () = unresponsive, if self.is_blocking => {
                     // Makes the next `ensure_reachable` check all servers.
                     self.rotation.maybe_partitioned.store(true, Ordering::Relaxed);
                     let message = "the server does not respond to pings";

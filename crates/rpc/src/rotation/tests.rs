@@ -177,10 +177,10 @@ async fn dead_leader_does_not_end_the_leader_wait() {
 async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
     for is_blocking in [false, true] {
         let server = TestServer::start().await;
-        let usual = TestCaller::new(&[server.address]);
+        let base = TestCaller::new(&[server.address]);
         let caller = Caller {
             is_blocking,
-            ..usual.caller.clone()
+            ..base.caller.clone()
         };
         let mut call = Box::pin(caller.call(
             "Test.Elects",
@@ -211,10 +211,10 @@ async fn live_server_is_reached_despite_concurrent_rotation() {
 #[tokio::test]
 async fn relayed_call_does_not_wait_for_a_leader_again() {
     let server = TestServer::start().await;
-    let usual = TestCaller::new(&[server.address]);
+    let base = TestCaller::new(&[server.address]);
     let relay = Caller {
         policy: RotatePolicy::ConnectionErrors,
-        ..usual.caller.clone()
+        ..base.caller.clone()
     };
     let call = relay.call("Test.NoLeader", EMPTY_REQUEST, far_deadline());
     call.await.unwrap_err();

@@ -59,13 +59,13 @@ impl ByteQueue {
     /// Moves at most `limit` bytes to `sink`, in at most two parts.
     pub(super) fn take(&mut self, limit: usize, mut sink: impl FnMut(&[u8])) -> usize {
         let taken = limit.min(self.queue.len());
-        let mut left = taken;
+        let mut remaining = taken;
         // The ring buffer may wrap around, so its contents are two slices.
         let (first, second) = self.queue.as_slices();
         for part in [first, second] {
-            let part = part.get(..left.min(part.len())).unwrap_or_default();
+            let part = part.get(..remaining.min(part.len())).unwrap_or_default();
             sink(part);
-            left -= part.len();
+            remaining -= part.len();
         }
         self.queue.drain(..taken);
         self.counter.0.fetch_sub(taken, Ordering::Relaxed);

@@ -33,7 +33,7 @@ const GO_AWAY_PROTOCOL: u32 = 1;
 pub(super) struct Driver<C> {
     connection: C,
     shared: Arc<Shared>,
-    receiver: FrameParser,
+    parser: FrameParser,
     /// Frames being written, and how many of their bytes have been.
     out: Vec<u8>,
     written: usize,
@@ -53,7 +53,7 @@ impl<C: IoStream> Driver<C> {
         Self {
             connection,
             shared,
-            receiver: FrameParser::new(),
+            parser: FrameParser::new(),
             out: Vec::new(),
             written: 0,
             unflushed: false,
@@ -66,10 +66,10 @@ impl<C: IoStream> Driver<C> {
 
     /// Runs the mux until it closes, passing streams that the peer opens to `accept`.
     pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> CloseReason {
-        let end = poll_fn(|cx| self.poll(cx, &mut accept)).await;
+        let close_reason = poll_fn(|cx| self.poll(cx, &mut accept)).await;
         // Fail the streams now, without waiting for the shutdown below.
         self.shared.with(MuxState::close);
-        match end {
+        match close_reason {
             StopReason::Done => {
                 // With TLS, this sends `close_notify` to show that nothing was truncated.
                 let shutdown = poll_fn(|cx| Pin::new(&mut self.connection).poll_shutdown(cx));
@@ -86,7 +86,7 @@ impl<C: IoStream> Driver<C> {
                 .await;
                 CloseReason::Protocol(reason)
             }
-            StopReason::Closed(end) => end,
+            StopReason::Closed(close_reason) => close_reason,
         }
     }
 
@@ -94,7 +94,7 @@ impl<C: IoStream> Driver<C> {
         for _ in 0..MAX_ROUNDS {
             let progressed = match self.poll_round(cx, accept) {
                 Ok(progressed) => progressed,
-                Err(end) => return Poll::Ready(end),
+                Err(close_reason) => return Poll::Ready(close_reason),
             };
             if !progressed {
                 return self.poll_timers(cx);
@@ -206,8 +206,8 @@ impl<C: IoStream> Driver<C> {
             // Writing must progress first, and will wake this task.
             return Ok(false);
         }
-        let mut space = [const { MaybeUninit::uninit() }; READ_BUFFER_BYTES];
-        let mut bytes = ReadBuf::uninit(&mut space);
+        let mut scratch = [const { MaybeUninit::uninit() }; READ_BUFFER_BYTES];
+        let mut bytes = ReadBuf::uninit(&mut scratch);
         match Pin::new(&mut self.connection).poll_read(cx, &mut bytes) {
             Poll::Pending => return Ok(false),
             Poll::Ready(read) => read?,
@@ -216,20 +216,20 @@ impl<C: IoStream> Driver<C> {
             return Err(CloseReason::Closed);
         }
         self.timers.on_data();
-        let fed = self.shared.with(|state| {
+        let parsed = self.shared.with(|state| {
             // The next round writes whatever these frames trigger, so no wake-up is needed.
             state.clear_driver_waker();
             state.on_data();
-            let fed = self.receiver.feed(bytes.filled(), state, &mut self.opened);
+            let parsed = self.parser.feed(bytes.filled(), state, &mut self.opened);
             self.read_paused = state.should_pause_reading();
-            fed
+            parsed
         });
         // Call `accept` outside the lock, since it may use or drop the stream.
         for id in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), id));
         }
         // Reported only now, so that every stream opened before the violation has a handle.
-        fed.map_err(|Violation(reason)| CloseReason::Protocol(reason))?;
+        parsed.map_err(|Violation(reason)| CloseReason::Protocol(reason))?;
         Ok(true)
     }
 

@@ -57,10 +57,10 @@ impl FrameParser {
         state: &mut MuxState,
         opened: &mut Vec<u32>,
     ) -> Result<&'a [u8], Violation> {
-        let gap = self.header.get_mut(filled..).unwrap_or_default();
-        let taken = gap.len().min(bytes.len());
+        let unfilled = self.header.get_mut(filled..).unwrap_or_default();
+        let taken = unfilled.len().min(bytes.len());
         let (bytes, rest) = bytes.split_at(taken);
-        gap[..taken].copy_from_slice(bytes);
+        unfilled[..taken].copy_from_slice(bytes);
         // A header may be split across reads.
         if filled + taken < HEADER_BYTES {
             self.position = Position::Header(filled + taken);

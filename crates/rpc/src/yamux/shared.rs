@@ -16,10 +16,10 @@ impl Shared {
     }
 
     /// Runs `operation` on the locked state, then unlocks it and wakes the affected tasks.
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut MuxState) -> T) -> T {
+    pub(super) fn with<T>(&self, operation: impl FnOnce(&mut MuxState) -> T) -> T {
         let (result, wakes) = {
             let mut state = self.0.lock();
-            let result = act(&mut state);
+            let result = operation(&mut state);
             (result, state.take_wakes())
         };
         wakes.wake_all();

@@ -39,9 +39,10 @@ impl Stream {
     /// Calls `operation` with this stream's state and whether the mux has closed.
     fn with<T>(
         &self,
-        act: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,
+        operation: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        self.shared.with(|state| state.with_stream(self.id, act))
+        self.shared
+            .with(|state| state.with_stream(self.id, operation))
     }
 }
 

@@ -110,9 +110,9 @@ fn put_service(
         edit.put_instance(node, service)?;
         return Ok(checks);
     }
-    let is_own = |check: &Check| check.service_id.as_ref() == Some(&service.id);
-    let (own, others) = checks.into_iter().partition(is_own);
-    edit.add_instance(node, service, own)?;
+    let is_service_check = |check: &Check| check.service_id.as_ref() == Some(&service.id);
+    let (service_checks, others) = checks.into_iter().partition(is_service_check);
+    edit.add_instance(node, service, service_checks)?;
     Ok(others)
 }
 

@@ -246,10 +246,10 @@ impl NodeRow {
 fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
     state.totals.count_instance(&instance.service, true);
     let name = &instance.service.name;
-    let (services, tally) = (&mut state.services, &mut state.totals);
+    let (services, totals) = (&mut state.services, &mut state.totals);
     let entry = services.entry(name.clone());
     let entry = entry.or_insert_with(|| {
-        tally.count_service(name, true);
+        totals.count_service(name, true);
         Arc::new(ServiceEntry::new(name.clone(), Arc::default(), index))
     });
     let entry = Arc::make_mut(entry);

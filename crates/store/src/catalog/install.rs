@@ -29,10 +29,10 @@ pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
         // Compare in both directions, to find added as well as removed instances.
         for instance in changed_instances(after, before).chain(changed_instances(before, after)) {
             let name = &instance.service.name;
-            let owners = changes.dirty.instances.entry(name.clone()).or_default();
+            let instance_keys = changes.dirty.instances.entry(name.clone()).or_default();
             // A service that is in only one of the catalogs is added or removed as a whole.
             if old.services.contains_key(name) && new.services.contains_key(name) {
-                owners.insert((instance.node.clone(), instance.service.id.clone()));
+                instance_keys.insert((instance.node.clone(), instance.service.id.clone()));
             }
         }
     }
@@ -86,13 +86,13 @@ fn changed_instances<'a>(
     other: Option<&'a Arc<NodeEntry>>,
 ) -> impl Iterator<Item = &'a Arc<Instance>> {
     // If the node's view or health differs, all of its instances count as changed.
-    let same_host = node.zip(other).filter(|(node, other)| {
+    let unchanged_node = node.zip(other).filter(|(node, other)| {
         Arc::ptr_eq(&node.view, &other.view)
             && (node.check_summary, node.unreachable) == (other.check_summary, other.unreachable)
     });
     let instances = node.into_iter().flat_map(|entry| entry.instances());
     instances.filter(move |instance| {
-        let other = same_host.and_then(|(_, other)| other.instance(&instance.service.id));
+        let other = unchanged_node.and_then(|(_, other)| other.instance(&instance.service.id));
         !other.is_some_and(|other| {
             is_same_service(&instance.service, &other.service)
                 && CheckSummary::from_checks(&instance.checks)

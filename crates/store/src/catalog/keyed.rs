@@ -195,9 +195,9 @@ mod tests {
     #[test]
     fn dense_insert_order_yields_every_element_once() {
         for length in [0, 1, 2, 3, 100] {
-            let rounds: Vec<u32> = dense_insert_order(0..length).collect();
-            assert!(rounds.iter().filter(|n| *n % 3 == 2).is_sorted());
-            let mut sorted = rounds;
+            let ordered: Vec<u32> = dense_insert_order(0..length).collect();
+            assert!(ordered.iter().filter(|n| *n % 3 == 2).is_sorted());
+            let mut sorted = ordered;
             sorted.sort_unstable();
             assert!(sorted.into_iter().eq(0..length));
         }
@@ -209,8 +209,8 @@ mod tests {
         let mut counted = Multiset::from_sorted(keys.to_vec());
         assert!(counted.keys().eq(["1", "2", "5", "9"]));
         for key in &keys {
-            let rest = counted.0.get(key).copied();
-            assert_eq!(counted.remove(key), rest == Some(1));
+            let count = counted.0.get(key).copied();
+            assert_eq!(counted.remove(key), count == Some(1));
         }
         assert_eq!(counted.keys().count(), 0);
     }

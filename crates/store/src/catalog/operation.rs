@@ -242,8 +242,8 @@ mod tests {
         assert_eq!(registration.kind(), Operation::REGISTER_WITH_PASSTHROUGH);
         registration.downgrade_to(3);
         assert_eq!(registration.kind(), 1);
-        let own = Operation::CheckOwnership("n1".parse().unwrap(), NodeId::random());
-        assert!(own.is_omitted_for(4) && !own.is_omitted_for(5));
+        let ownership = Operation::CheckOwnership("n1".parse().unwrap(), NodeId::random());
+        assert!(ownership.is_omitted_for(4) && !ownership.is_omitted_for(5));
         let mark = Operation::SetUnreachable("n1".parse().unwrap(), true);
         assert!(mark.is_omitted_for(5) && !mark.is_omitted_for(crate::LATEST_KIND));
     }

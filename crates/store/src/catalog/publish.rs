@@ -35,9 +35,9 @@ impl DnsIndex {
         // Build every update before storing any, so that an error leaves DNS untouched.
         let mut services = Vec::with_capacity(changes.dirty.instances.len());
         let mut yielder = Yielder::default();
-        for (name, owners) in &changes.dirty.instances {
+        for (name, instance_keys) in &changes.dirty.instances {
             yielder.step();
-            services.extend(service_update(old, new, name, owners)?);
+            services.extend(service_update(old, new, name, instance_keys)?);
         }
         self.commit(nodes, services, new);
         Ok(())
@@ -128,7 +128,7 @@ fn service_update(
     old: &Catalog,
     new: &Catalog,
     name: &ServiceName,
-    owners: &BTreeSet<(NodeName, ServiceId)>,
+    instance_keys: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<Update<ServiceView>>, InvariantViolation> {
     let Some(entry) = new.services.get(name) else {
         let before = old.services.get(name);
@@ -139,10 +139,10 @@ fn service_update(
     let Some(current) = slot.load().as_ref().map(Arc::clone) else {
         return Ok(Some(link_service(entry, |name| new.nodes.get(name))));
     };
-    let view = if should_rebuild(entry, owners.len()) {
+    let view = if should_rebuild(entry, instance_keys.len()) {
         Some(entry.build_view(|name| new.nodes.get(name)))
     } else {
-        patch_view(&current, old, new, entry, owners)?
+        patch_view(&current, old, new, entry, instance_keys)?
     };
     Ok(view.map(|view| Update::Store(slot, Arc::new(view))))
 }
@@ -158,13 +158,13 @@ fn patch_view(
     old: &Catalog,
     new: &Catalog,
     entry: &ServiceEntry,
-    owners: &BTreeSet<(NodeName, ServiceId)>,
+    instance_keys: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<ServiceView>, InvariantViolation> {
     // Cheap: the view's collections are persistent, and readers keep the old version.
     let mut view = current.clone();
     let mut changed = !view.name.same_spelling(&entry.name);
     view.name = entry.name.clone();
-    for owner in owners {
+    for owner in instance_keys {
         // The old version gives the sort position at which the instance is currently stored.
         let before = member_of(old, &entry.name, owner);
         let after = member_of(new, &entry.name, owner);

@@ -63,10 +63,10 @@ fn starts_with_ignore_case(text: &str, prefix: &str) -> bool {
 }
 
 fn quote_key(key: &str, text: &mut Vec<u8>) {
-    let leading = key.len() - key.trim_start_matches(' ').len();
-    let trailing = key.trim_end_matches(' ').len();
+    let leading_len = key.len() - key.trim_start_matches(' ').len();
+    let trailing_start = key.trim_end_matches(' ').len();
     for (position, byte) in key.bytes().enumerate() {
-        let outer_space = byte == b' ' && (position < leading || position >= trailing);
+        let outer_space = byte == b' ' && (position < leading_len || position >= trailing_start);
         if outer_space || byte == b'`' || byte == b'=' {
             text.push(b'`');
         }

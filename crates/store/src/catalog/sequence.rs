@@ -70,11 +70,11 @@ impl<T> Sequence<T> {
                 Node::Leaf(leaf) => return (leaf, position),
                 Node::Branch(children) => {
                     // `end` is cumulative, so a binary search finds the child.
-                    let at = children.partition_point(|child| child.end <= position);
-                    let Some(child) = children.get(at) else {
+                    let child_index = children.partition_point(|child| child.end <= position);
+                    let Some(child) = children.get(child_index) else {
                         return (&[], position);
                     };
-                    position -= child_start(children, at);
+                    position -= child_start(children, child_index);
                     node = &child.node;
                 }
             }
@@ -147,12 +147,12 @@ impl<T: Clone> Node<T> {
                 let last = children.len() - 1;
                 // `<` rather than `<=`: a position on a boundary appends to the earlier child, so
                 // that inserting at the very end works.
-                let at = children
+                let child_index = children
                     .partition_point(|child| child.end < position)
                     .min(last);
-                let position = position - child_start(children, at);
-                let changed = children[at].node.insert(position, element);
-                branches(splice(children, at..at + 1, changed))
+                let position = position - child_start(children, child_index);
+                let changed = children[child_index].node.insert(position, element);
+                branches(splice(children, child_index..child_index + 1, changed))
             }
         }
     }
@@ -164,15 +164,15 @@ impl<T: Clone> Node<T> {
                 Self::Leaf(before.iter().chain(after).cloned().collect())
             }
             Self::Branch(children) => {
-                let at = children.partition_point(|child| child.end <= position);
-                let position = position - child_start(children, at);
-                let changed = children[at].node.remove(position);
+                let child_index = children.partition_point(|child| child.end <= position);
+                let position = position - child_start(children, child_index);
+                let changed = children[child_index].node.remove(position);
                 // Merge an underfull child with a sibling to keep the minimum width.
                 let nodes = if changed.width() >= WIDTH / 4 || children.len() == 1 {
-                    splice(children, at..at + 1, vec![changed])
-                } else if at > 0 {
-                    let joined = children[at - 1].node.join(&changed);
-                    splice(children, at - 1..at + 1, joined)
+                    splice(children, child_index..child_index + 1, vec![changed])
+                } else if child_index > 0 {
+                    let joined = children[child_index - 1].node.join(&changed);
+                    splice(children, child_index - 1..child_index + 1, joined)
                 } else {
                     let joined = changed.join(&children[1].node);
                     splice(children, 0..2, joined)
@@ -196,10 +196,14 @@ impl<T: Clone> Node<T> {
                 )
             }
             Self::Branch(children) => {
-                let at = children.partition_point(|child| child.end <= position);
-                let position = position - child_start(children, at);
-                let changed = vec![children[at].node.set(position, element)];
-                Self::Branch(with_offsets(splice(children, at..at + 1, changed)))
+                let child_index = children.partition_point(|child| child.end <= position);
+                let position = position - child_start(children, child_index);
+                let changed = vec![children[child_index].node.set(position, element)];
+                Self::Branch(with_offsets(splice(
+                    children,
+                    child_index..child_index + 1,
+                    changed,
+                )))
             }
         }
     }
@@ -218,8 +222,8 @@ impl<T: Clone> Node<T> {
 }
 
 /// Returns the number of elements before the given child.
-fn child_start<T>(children: &[Child<T>], at: usize) -> usize {
-    match at.checked_sub(1) {
+fn child_start<T>(children: &[Child<T>], child_index: usize) -> usize {
+    match child_index.checked_sub(1) {
         Some(before) => children[before].end,
         None => 0,
     }
@@ -339,8 +343,8 @@ impl<'a, T> Iterator for Iter<'a, T> {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let rest = self.sequence.length - self.next;
-        (rest, Some(rest))
+        let remaining = self.sequence.length - self.next;
+        (remaining, Some(remaining))
     }
 }
 
@@ -404,19 +408,19 @@ mod tests {
                 let before = sequence.clone();
                 let old = model.clone();
                 for _ in 0..times {
-                    let at = number as usize % (model.len() + 1);
+                    let child_index = number as usize % (model.len() + 1);
                     match kind {
                         0 | 1 => {
-                            model.insert(at, number);
-                            sequence.insert(at, number);
+                            model.insert(child_index, number);
+                            sequence.insert(child_index, number);
                         }
-                        2 if at < model.len() => {
-                            model[at] = number;
-                            sequence.set(at, number);
+                        2 if child_index < model.len() => {
+                            model[child_index] = number;
+                            sequence.set(child_index, number);
                         }
-                        _ if at < model.len() => {
-                            model.remove(at);
-                            sequence.remove(at);
+                        _ if child_index < model.len() => {
+                            model.remove(child_index);
+                            sequence.remove(child_index);
                         }
                         _ => {}
                     }

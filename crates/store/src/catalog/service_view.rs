@@ -161,7 +161,12 @@ fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
     let mut keys: Vec<Box<[u8]>> = tags
         .iter()
         .filter(|tag| tag.len() <= MAX_TAG_BYTES)
-        .map(|tag| tag.bytes().rev().map(|o| o.to_ascii_lowercase()).collect())
+        .map(|tag| {
+            tag.bytes()
+                .rev()
+                .map(|byte| byte.to_ascii_lowercase())
+                .collect()
+        })
         .collect();
     // Tags that differ only in case share a key, and must not list the instance twice.
     keys.sort_unstable();

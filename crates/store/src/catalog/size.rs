@@ -29,14 +29,14 @@ impl Registration {
     /// Returns the most bytes that this registration can add to
     /// [`Catalog::bytes`](super::Catalog::bytes).
     pub fn bytes(&self) -> u64 {
-        let service = self.service.as_ref().map_or(0, of_only_instance);
+        let service = self.service.as_ref().map_or(0, of_sole_instance);
         let checks = self.checks.iter().map(of_check);
         of_node(&self.node) + service + checks.sum::<u64>()
     }
 }
 
 /// Bytes of an instance that shares neither its name nor a tag with another one.
-pub(super) fn of_only_instance(service: &Service) -> u64 {
+pub(super) fn of_sole_instance(service: &Service) -> u64 {
     let tags = service.tags.iter().map(|tag| of_tag(tag));
     of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
 }
@@ -45,9 +45,9 @@ pub(super) fn of_only_instance(service: &Service) -> u64 {
 pub(super) fn of_node(node: &Node) -> u64 {
     let tagged = node.tagged_addresses.iter();
     let tagged = tagged.map(|(label, address)| PAIR + len(label) + of_address(address));
-    let texts = len(node.name.as_str()) + of_address(&node.address) + of_meta(&node.meta);
+    let string_bytes = len(node.name.as_str()) + of_address(&node.address) + of_meta(&node.meta);
     // DNS stores names and metadata a second time, as records.
-    NODE + 2 * texts + tagged.sum::<u64>()
+    NODE + 2 * string_bytes + tagged.sum::<u64>()
 }
 
 /// Bytes of a service, excluding its instances and tags.
@@ -110,8 +110,8 @@ fn of_meta(meta: &Meta) -> u64 {
     pairs.map(|(key, value)| PAIR + len(key) + len(value)).sum()
 }
 
-fn of_passthrough(rest: Option<&PassthroughFields>) -> u64 {
-    rest.map_or(0, |rest| count(rest.as_bytes().len()))
+fn of_passthrough(passthrough: Option<&PassthroughFields>) -> u64 {
+    passthrough.map_or(0, |passthrough| count(passthrough.as_bytes().len()))
 }
 
 fn len(text: &str) -> u64 {

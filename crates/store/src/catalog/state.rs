@@ -115,7 +115,7 @@ impl NodeEntry {
         // A new instance is skipped: only replacements are compared here.
         let service = registration.service.iter().filter_map(|new| {
             let old = &self.instance(&new.id)?.service;
-            Some((size::of_only_instance(old), size::of_only_instance(new)))
+            Some((size::of_sole_instance(old), size::of_sole_instance(new)))
         });
         let checks = registration.checks.iter().map(|new| {
             let (old, new) = (self.check(&new.id), size::of_check(new));
@@ -333,12 +333,12 @@ impl Catalog {
         &self,
         services: impl Iterator<Item = (K, Vec<T>)>,
     ) -> impl Iterator<Item = (K, Vec<T>)> {
-        let mut number = self.indexes.instance_changes;
+        let mut remaining = self.indexes.instance_changes;
         services.map(move |(name, mut tags)| {
-            let digits = tags.len().max(1) as u64;
-            let shift = usize::try_from(number % digits).unwrap_or_default();
+            let radix = tags.len().max(1) as u64;
+            let shift = usize::try_from(remaining % radix).unwrap_or_default();
             tags.rotate_left(shift);
-            number /= digits;
+            remaining /= radix;
             (name, tags)
         })
     }
@@ -350,11 +350,11 @@ impl Catalog {
         status: Option<Status>,
     ) -> impl Iterator<Item = (&Arc<NodeEntry>, &Arc<CheckEntry>, Option<&Arc<Instance>>)> {
         self.nodes().flat_map(move |node| {
-            let wanted = move |entry: &&Arc<CheckEntry>| {
+            let has_status = move |entry: &&Arc<CheckEntry>| {
                 status.is_none_or(|status| entry.check.status == status)
             };
             node.checks()
-                .filter(wanted)
+                .filter(has_status)
                 .map(move |entry| (node, entry, node.owner_of(entry)))
         })
     }

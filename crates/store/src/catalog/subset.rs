@@ -251,11 +251,11 @@ impl Eligible {
             let member = self.instances.get(position);
             range.contains(&position) && member.is_some_and(|m| m.compare_record(view).is_eq())
         };
-        let own = self.range(view.family(), view.warning);
+        let same_range = self.range(view.family(), view.warning);
         let adjacent = position
             .checked_sub(1)
-            .is_some_and(|before| has(&own, before));
-        adjacent || has(&own, position) || {
+            .is_some_and(|before| has(&same_range, before));
+        adjacent || has(&same_range, position) || {
             let other = self.range(view.family(), !view.warning);
             let before = |member: &InstanceView| member.compare_record(view).is_lt();
             has(&other, self.partition_point(other.clone(), before))

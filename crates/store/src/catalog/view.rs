@@ -257,9 +257,10 @@ pub(super) fn instance_view(
     warning: bool,
 ) -> Eligibility {
     let tagged = |label| Some(&service.tagged_addresses.as_ref()?.get(label)?.address);
-    let own = Addresses::new(&service.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
+    let service_addresses =
+        Addresses::new(&service.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
     let host = service.address.host();
-    let target = match (own.any, host) {
+    let target = match (service_addresses.any, host) {
         (Some(IpAddr::V4(ip)), _) => Target::V4(ip),
         (Some(IpAddr::V6(ip)), _) => Target::V6(ip),
         (None, Some(host)) => Target::Host(rdata::host(host).ok_or(Exclusion::Unencodable)?),
@@ -273,8 +274,8 @@ pub(super) fn instance_view(
     let view = InstanceView {
         id: service.id.clone(),
         tags: Arc::clone(&service.tags),
-        v4: own.v4.or(node.v4.filter(|_| from_node)),
-        v6: own.v6.or(node.v6.filter(|_| from_node)),
+        v4: service_addresses.v4.or(node.v4.filter(|_| from_node)),
+        v6: service_addresses.v6.or(node.v6.filter(|_| from_node)),
         target,
         port: service.port,
         weight: if warning {

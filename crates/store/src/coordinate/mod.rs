@@ -53,11 +53,11 @@ impl Coordinates {
 
     pub(super) fn apply(
         &mut self,
-        locations: Vec<NodeCoordinate>,
+        coordinates: Vec<NodeCoordinate>,
         catalog: &Catalog,
         ctx: &mut ApplyContext<'_>,
     ) {
-        for NodeCoordinate { node, coordinate } in locations {
+        for NodeCoordinate { node, coordinate } in coordinates {
             // An unchanged coordinate must not wake blocking queries.
             let is_unchanged = self
                 .for_node(&node)

@@ -46,12 +46,12 @@ impl Operation {
     /// Returns whether the instance already has this value. Agents resend it with every check
     /// change, which must not undo a newer value from another instance.
     fn is_repeated(&self, catalog: &Catalog) -> bool {
-        let known = catalog
+        let existing = catalog
             .node(&self.node)
             .and_then(|it| it.instance(&self.id));
-        known.is_some_and(|known| {
-            known.service.name == self.service
-                && Failover::from_meta(&known.service.meta)
+        existing.is_some_and(|existing| {
+            existing.service.name == self.service
+                && Failover::from_meta(&existing.service.meta)
                     .is_ok_and(|it| it.as_ref() == Some(&self.failover))
         })
     }
@@ -59,14 +59,14 @@ impl Operation {
 
 /// Prepends a failover operation to `command` for each registration that specifies a failover.
 pub fn with_policies(mut command: Command) -> Command {
-    let mut found = Vec::new();
+    let mut policies = Vec::new();
     for operation in &command.operations {
         match operation {
             AnyOperation::Catalog(catalog::Operation::Register(it)) => {
-                found.extend(Operation::from_registration(it));
+                policies.extend(Operation::from_registration(it));
             }
             AnyOperation::Transaction(steps) => {
-                found.extend(steps.iter().filter_map(|step| match step {
+                policies.extend(steps.iter().filter_map(|step| match step {
                     txn::Step::Catalog(step) => {
                         Operation::from_registration(step.registration.as_ref()?)
                     }
@@ -76,11 +76,11 @@ pub fn with_policies(mut command: Command) -> Command {
             _ => {}
         }
     }
-    let found = found
+    let policies = policies
         .into_iter()
         .map(|it| AnyOperation::Failover(Box::new(it)));
     // They must come first, so that they compare against the instance as it was before.
-    command.operations.splice(..0, found);
+    command.operations.splice(..0, policies);
     command
 }
 

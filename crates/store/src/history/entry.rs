@@ -183,8 +183,8 @@ impl Entry {
 
 /// Returns the address and port of an instance.
 fn endpoint(node: &Node, service: &Service) -> String {
-    let own = Some(&service.address).filter(|address| !address.is_none());
-    let address = own.unwrap_or(&node.address);
+    let service_address = Some(&service.address).filter(|address| !address.is_none());
+    let address = service_address.unwrap_or(&node.address);
     match address.ip() {
         Some(ip) => SocketAddr::new(ip, service.port).to_string(),
         None => format!("{address}:{}", service.port),

@@ -128,7 +128,7 @@ fn store_with_locks() -> TestStore {
 fn lock_transitions_match_consul() {
     let mut store = store_with_locks();
     // Columns: verb, session, accepted, index advances, then the resulting holder and lock index.
-    for (verb, session, accepted, moves, after) in [
+    for (verb, session, accepted, advances, after) in [
         (Verb::Unlock, 1, false, false, None),
         (Verb::Lock, 9, false, false, None),
         (Verb::Lock, 1, true, true, Some((Some(1), 1))),
@@ -149,7 +149,7 @@ fn lock_transitions_match_consul() {
         let row = store.entry("k");
         assert_eq!(
             row.as_ref().map(|it| it.modify_index) != before,
-            moves,
+            advances,
             "{step}"
         );
         let found = row.map(|row| (row.value.session, row.value.lock_index));
@@ -169,7 +169,7 @@ fn sessions_are_invalidated_with_their_check_or_node() {
     let identified = catalog::Operation::from(renamed.clone());
     renamed.node.name = "other".parse().unwrap();
     let remove = catalog::Operation::Deregister;
-    for (cause, ends) in [
+    for (cause, invalidates) in [
         (node(Status::Warning).into(), false),
         (
             catalog::Operation::SetUnreachable(name.parse().unwrap(), true),
@@ -194,9 +194,13 @@ fn sessions_are_invalidated_with_their_check_or_node() {
             state.kv.lock_count(),
             state.kv.entries.count(),
         ];
-        assert_eq!(counts, if ends { [0, 0, 2] } else { [3; 3] }, "{cause:?}");
-        assert_eq!(state.sessions.bytes() == 0, ends);
-        assert_eq!(store.accepts(create(4)), !ends);
+        assert_eq!(
+            counts,
+            if invalidates { [0, 0, 2] } else { [3; 3] },
+            "{cause:?}"
+        );
+        assert_eq!(state.sessions.bytes() == 0, invalidates);
+        assert_eq!(store.accepts(create(4)), !invalidates);
     }
 }
 
@@ -206,7 +210,7 @@ fn snapshot_preserves_locks_and_lock_delays() {
     store.apply(kv_op(Verb::Set, "gone", 0));
     store.apply(kv_op(Verb::Delete, "gone", 0));
     store.apply(session::Operation::Invalidate(id(3)));
-    let begun = store.writer.applied();
+    let delay_start = store.writer.applied();
     // Every later release must be able to read this file: add new files instead of changing it.
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/stored/locks.snapshot");
@@ -224,14 +228,14 @@ fn snapshot_preserves_locks_and_lock_delays() {
         "3".into(),
         Index(1),
     )]));
-    let refusal = KvError::Delayed("3".into()).into();
+    let error = KvError::Delayed("3".into()).into();
     assert_eq!(
         restored.apply(kv_op(Verb::Lock, "3", 2)),
-        Outcome::Refused(refusal)
+        Outcome::Refused(error)
     );
     restored.apply(store::Operation::ExpireLockDelays(vec![(
         "3".into(),
-        begun,
+        delay_start,
     )]));
     assert!(restored.accepts(kv_op(Verb::Lock, "3", 2)));
     restored.apply(catalog::Operation::from(node(Status::Critical)));
@@ -280,9 +284,9 @@ fn failed_transaction_rolls_back_catalog_and_sessions() {
         Step::Catalog(remove.into()),
         Step::Key(kv_op(Verb::Get, "2", 0)),
     ];
-    let refusal = txn::TxnFailures(vec![(1, r#"key "2" doesn't exist"#.to_owned())]);
+    let error = txn::TxnFailures(vec![(1, r#"key "2" doesn't exist"#.to_owned())]);
     let outcome = store.apply(store::Operation::Transaction(steps));
-    assert_eq!(outcome, Outcome::Refused(refusal.into()));
+    assert_eq!(outcome, Outcome::Refused(error.into()));
     let state = store.reader.state();
     assert_eq!((state.catalog.node_count(), state.sessions.count()), (1, 3));
     assert_eq!(store.entry("2").unwrap().value.session, Some(id(2)));

@@ -232,7 +232,7 @@ impl Operation {
         }
     }
 
-    pub(super) fn put_fields(&self, fields: &mut Record<'_>) {
+    pub(super) fn encode_fields(&self, fields: &mut Record<'_>) {
         match self {
             Self::Create(query, limit) => {
                 fields.required(query);
@@ -244,7 +244,7 @@ impl Operation {
         }
     }
 
-    pub(super) fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    pub(super) fn decode_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
         if kind == DELETE {
             return fields.required().map(Self::Delete);
         }

@@ -39,7 +39,7 @@ fn apply(writer: &mut Writer, operation: impl Into<store::Operation>) -> String 
         .unwrap()[0]
     {
         Outcome::Applied { .. } => String::new(),
-        Outcome::Refused(refusal) => refusal.to_string(),
+        Outcome::Refused(error) => error.to_string(),
     }
 }
 
@@ -109,11 +109,8 @@ fn rejected_operation_changes_nothing() {
         ),
         (Operation::Delete("geo-db".into()), "non-existent"),
     ] {
-        let refusal = apply(&mut writer, operation);
-        assert!(
-            refusal.contains(text),
-            "{refusal:?} does not contain {text:?}"
-        );
+        let error = apply(&mut writer, operation);
+        assert!(error.contains(text), "{error:?} does not contain {text:?}");
     }
     assert_eq!(format!("{:?}", writer.state().queries), before);
 }

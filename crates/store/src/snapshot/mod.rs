@@ -59,13 +59,13 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
 /// # Errors
 /// [`SnapshotError`].
 pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> {
-    let (entries, queue) = mpsc::sync_channel(MAX_QUEUED_BATCHES);
+    let (sender, queue) = mpsc::sync_channel(MAX_QUEUED_BATCHES);
     let from = &mut *input;
     let threaded = thread::scope(|scope| {
         let decoding = thread::Builder::new()
             .name("herald-decode".to_owned())
             .spawn_scoped(scope, move || {
-                decode(from, |batch| entries.send(batch).is_ok())
+                decode(from, |batch| sender.send(batch).is_ok())
             })
             .ok()?;
         let mut builder = StateBuilder::default();
@@ -123,17 +123,17 @@ fn decode(
             let result = decoding.decode(section, &mut entry, generic.node_extension_mut());
             result.map_err(|error| match error {
                 EntryError::Stored(cause) => failed(cause),
-                EntryError::Invariant(broken) => broken.into(),
+                EntryError::Invariant(violation) => violation.into(),
             })?;
         }
         // Retain a partial entry: it continues in the next chunk.
-        let done = pending.len() - from.len();
-        pending.drain(..done);
-        let wanted = consume(std::mem::take(&mut decoding.batch));
+        let consumed = pending.len() - from.len();
+        pending.drain(..consumed);
+        let should_continue = consume(std::mem::take(&mut decoding.batch));
         if section == END && !pending.is_empty() {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }
-        if section == END || !wanted {
+        if section == END || !should_continue {
             return Ok(generic);
         }
     }

@@ -273,19 +273,20 @@ impl<'a> Decoder<'a> {
     pub(crate) fn next_complete_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
         // The length prefix itself may be split across chunks, which is not an error.
         let head = self.rest.iter().take(MAX_VARINT_BYTES);
-        let has_length = head.len() == MAX_VARINT_BYTES || head.clone().any(|o| o & 0x80 == 0);
+        let has_length =
+            head.len() == MAX_VARINT_BYTES || head.clone().any(|byte| byte & 0x80 == 0);
         if !has_length {
             return Ok(None);
         }
         // Peek with a copy, so that an incomplete record stays unread.
         let mut ahead = Decoder::new(self.rest, self.offset);
         let length = usize::try_from(u64::take(&mut ahead)?).ok();
-        let whole = length.and_then(|length| length.checked_add(self.len() - ahead.len()));
-        let Some(whole) = whole.filter(|whole| *whole <= self.len()) else {
+        let total_len = length.and_then(|length| length.checked_add(self.len() - ahead.len()));
+        let Some(total_len) = total_len.filter(|total_len| *total_len <= self.len()) else {
             return Ok(None);
         };
         let at = self.offset;
-        Ok(Some(Decoder::new(self.bytes(whole)?, at)))
+        Ok(Some(Decoder::new(self.bytes(total_len)?, at)))
     }
 
     /// Reads a field that has no default.

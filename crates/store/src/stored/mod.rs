@@ -85,8 +85,8 @@ pub fn encode(command: &Command) -> Bytes {
 ///
 /// The operations are not decoded. Input that is not a valid command is returned unchanged.
 pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
-    let opened = parse_frame(&command).ok();
-    let parts = opened
+    let parsed = parse_frame(&command).ok();
+    let parts = parsed
         .filter(|(kind, _)| Operation::is_recorded(*kind))
         .and_then(|(kind, body)| Some((kind, body.split_at_checked(size_of::<u128>())?)));
     let Some((kind, (request, operations))) = parts else {

@@ -87,8 +87,8 @@ impl Stored for PassthroughFields {
     }
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let length = from.length()?;
-        let rest = Self::new(from.bytes(length)?);
-        rest.ok_or_else(|| from.malformed("empty passthrough fields"))
+        let fields = Self::new(from.bytes(length)?);
+        fields.ok_or_else(|| from.malformed("empty passthrough fields"))
     }
 }
 

@@ -39,8 +39,8 @@ impl PreviousState {
                 all.push(Self::Node(name.clone(), before.cloned()));
             }
         }
-        for (service, owners) in &dirty.instances {
-            for owner @ (node, id) in owners {
+        for (service, instance_keys) in &dirty.instances {
+            for instance_key @ (node, id) in instance_keys {
                 // An instance that moved to another service counts as absent from this one.
                 let [before, after] = [old, new].map(|catalog| {
                     let instance = catalog.node(node)?.instance(id)?;
@@ -49,7 +49,11 @@ impl PreviousState {
                         .filter(|_| instance.service.name == *service)
                 });
                 if before.as_deref().map(content) != after.as_deref().map(content) {
-                    all.push(Self::Instance(service.clone(), owner.clone(), before));
+                    all.push(Self::Instance(
+                        service.clone(),
+                        instance_key.clone(),
+                        before,
+                    ));
                 }
             }
         }
@@ -75,10 +79,10 @@ impl Revision {
                         .entry(name.clone())
                         .or_insert_with(|| view.clone());
                 }
-                PreviousState::Instance(service, owner, view) => {
+                PreviousState::Instance(service, instance_key, view) => {
                     let instances = all.services.entry(service.clone()).or_default();
                     instances
-                        .entry(owner.clone())
+                        .entry(instance_key.clone())
                         .or_insert_with(|| view.clone());
                 }
             }
@@ -101,12 +105,15 @@ impl Revision {
         let Some(changed) = self.services.get(service) else {
             return now.to_vec();
         };
-        let is_kept =
+        let is_unchanged =
             |it: &&Arc<InstanceView>| !changed.contains_key(&(it.node.name.clone(), it.id.clone()));
-        let kept = now.iter().filter(is_kept);
+        let unchanged = now.iter().filter(is_unchanged);
         // Changed instances are replaced by their earlier views; `None` was not in the zone and
         // drops out.
-        kept.chain(changed.values().flatten()).cloned().collect()
+        unchanged
+            .chain(changed.values().flatten())
+            .cloned()
+            .collect()
     }
 }
 

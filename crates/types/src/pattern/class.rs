@@ -45,7 +45,7 @@ pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
 /// Returns the class for `\p{name}`: a general category or a script. Names match loosely, as in Go
 /// 1.25 and later.
 pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
-    let is_name = |it: char| it.is_ascii_alphabetic() || "_- ".contains(it);
+    let is_name = |character: char| character.is_ascii_alphabetic() || "_- ".contains(character);
     if !name.chars().all(is_name) {
         return None;
     }
@@ -64,5 +64,5 @@ pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
 
 fn ascii(contains: fn(u8) -> bool) -> ClassUnicode {
     let members = (0..128).filter(|byte| contains(*byte)).map(char::from);
-    ClassUnicode::new(members.map(|it| ClassUnicodeRange::new(it, it)))
+    ClassUnicode::new(members.map(|character| ClassUnicodeRange::new(character, character)))
 }

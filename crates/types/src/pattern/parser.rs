@@ -398,7 +398,9 @@ impl<'a> Parser<'a> {
             Some('f') => Ok(0x0c),
             Some('r') => Ok(0x0d),
             // Any ASCII punctuation may be escaped, even if it has no special meaning.
-            Some(sign) if sign.is_ascii() && !sign.is_ascii_alphanumeric() => Ok(sign.into()),
+            Some(punctuation) if punctuation.is_ascii() && !punctuation.is_ascii_alphanumeric() => {
+                Ok(punctuation.into())
+            }
             Some(_) => self.fail(BAD_ESCAPE),
         }
     }

@@ -575,17 +575,17 @@ mod errors {
 
     #[test]
     fn invalid_or_oversized_regex_is_rejected() {
-        let found = error("Node.Node matches `[`");
+        let message = error("Node.Node matches `[`");
         let expected = r#"Failed to compile regular expression "[": error parsing regexp: "#;
-        assert!(found.starts_with(expected), "{found}");
+        assert!(message.starts_with(expected), "{message}");
         assert!(
-            found.len() > expected.len() && !found.contains('\n'),
-            "{found}"
+            message.len() > expected.len() && !message.contains('\n'),
+            "{message}"
         );
-        let found = error("Node.Node matches `\\pL{1000}`");
+        let message = error("Node.Node matches `\\pL{1000}`");
         assert!(
-            found.ends_with("the compiled expression needs more than 2097152 bytes"),
-            "{found}"
+            message.ends_with("the compiled expression needs more than 2097152 bytes"),
+            "{message}"
         );
     }
 
@@ -691,10 +691,10 @@ mod properties {
 
     fn expression() -> impl Strategy<Value = Expression> {
         let tree = condition().prop_recursive(5, 24, 4, |inner| {
-            let several = || proptest::collection::vec(inner.clone(), 2..4);
+            let children = || proptest::collection::vec(inner.clone(), 2..4);
             prop_oneof![
-                several().prop_map(Expression::All),
-                several().prop_map(Expression::Any),
+                children().prop_map(Expression::All),
+                children().prop_map(Expression::Any),
                 inner
                     .clone()
                     .prop_map(|part| Expression::Not(Box::new(part))),

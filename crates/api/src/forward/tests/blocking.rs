@@ -99,14 +99,14 @@ async fn retry_waits_only_for_the_remaining_time() {
             SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
         )
     };
-    let remote = Forwarder::new(servers.clone(), Arc::new(config));
+    let forwarder = Forwarder::new(servers.clone(), Arc::new(config));
     let context = RequestContext {
         index: Some(Index(5)),
         wait: Some(WAIT),
         ..RequestContext::default()
     };
     let request = encode(&ServiceRequest::default());
-    let mut reading = pin!(remote.read(&context, "Health.ServiceNodes", &request));
+    let mut reading = pin!(forwarder.read(&context, "Health.ServiceNodes", &request));
     let mut waits = first.waits.clone();
     tokio::select! {
         response = &mut reading => panic!("unexpected response: {response:?}"),
@@ -119,7 +119,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     assert!(first.tasks.stop(WAIT).await);
     let response = reading.await.unwrap();
     assert_eq!(decode::<QueryMeta<'_>>(&response).unwrap().index, 9);
-    let requested = |served: &TestServer| served.waits.borrow()[0];
+    let requested = |server: &TestServer| server.waits.borrow()[0];
     let elapsed = Duration::from_nanos((requested(&first) - requested(&second)).unsigned_abs());
     assert!(
         requested(&second) < requested(&first) && elapsed.as_secs() >= 20,

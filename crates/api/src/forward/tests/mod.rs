@@ -44,10 +44,10 @@ fn recordings() -> &'static [(String, Vec<u8>, Value)] {
 
 fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc");
-    let mut found = Vec::new();
+    let mut calls = Vec::new();
     for group in ["catalog", "health", "internal", "coordinate"] {
-        for by in ["agent", "check"] {
-            let text = std::fs::read(directory.join(format!("{by}_{group}.json"))).unwrap();
+        for source in ["agent", "check"] {
+            let text = std::fs::read(directory.join(format!("{source}_{group}.json"))).unwrap();
             let entries: Vec<Value> = serde_json::from_slice(&text).unwrap();
             for entry in entries {
                 let decoded = &entry["decoded"];
@@ -59,7 +59,7 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
                 let mut reader = Reader::new(&bytes);
                 reader.skip().unwrap();
                 let method = entry["method"].as_str().unwrap().to_owned();
-                found.push((
+                calls.push((
                     method,
                     reader.remaining().to_owned(),
                     decoded["response"].clone(),
@@ -67,7 +67,7 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
             }
         }
     }
-    found
+    calls
 }
 
 fn decode_catalog(bytes: &[u8], rows: ResponseRows) -> (Catalog, u64) {
@@ -225,11 +225,11 @@ proptest! {
     #[test]
     fn arbitrary_response_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         for (_, rows, field) in KINDS {
-            let mut answer = vec![0x81];
-            Writer::old(&mut answer).string(field);
-            answer.extend_from_slice(&bytes);
+            let mut response = vec![0x81];
+            Writer::old(&mut response).string(field);
+            response.extend_from_slice(&bytes);
             let mut fragment = Fragment::default();
-            drop(read_response(&answer, rows, &mut fragment));
+            drop(read_response(&response, rows, &mut fragment));
             drop(fragment.finish(Index(1)));
         }
     }

@@ -51,13 +51,14 @@ fn recorded_responses_render_all_rows() {
             assert_eq!(rows.len(), recorded.len());
             for (row, recorded) in rows.iter().zip(recorded) {
                 for pointer in pointers {
-                    let [own, theirs] = [row, recorded].map(|row| row.pointer(pointer).unwrap());
+                    let [actual, expected] =
+                        [row, recorded].map(|row| row.pointer(pointer).unwrap());
                     // JSON may lose the last digit of a number.
-                    let is_near = own
+                    let is_near = actual
                         .as_f64()
-                        .zip(theirs.as_f64())
+                        .zip(expected.as_f64())
                         .is_some_and(|(a, b)| (a - b).abs() < 1e-12);
-                    assert!(own == theirs || is_near, "{pointer}: {row}");
+                    assert!(actual == expected || is_near, "{pointer}: {row}");
                 }
             }
         }

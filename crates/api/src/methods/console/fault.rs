@@ -58,8 +58,8 @@ impl<'a> Fault<'a> {
         let node_fault = Self::for_node(node);
         node.instances().filter_map(move |instance| {
             let mut fault = match node.worst_check_of(instance) {
-                Some(own) if own.check.service_id.is_some() => {
-                    Self::new(own, &describe(&own.check))
+                Some(worst) if worst.check.service_id.is_some() => {
+                    Self::new(worst, &describe(&worst.check))
                 }
                 // Without a failing check of its own, the instance inherits the node's fault or is
                 // healthy.
@@ -113,16 +113,16 @@ fn describe(check: &Check) -> String {
 
 /// Replaces each IP address, `host:port` and URL host with `…`.
 fn mask_addresses(text: &str) -> String {
-    let is_inner = |ch: &char| ch.is_ascii_alphanumeric() || ".:-_[]".contains(*ch);
+    let is_address_char = |ch: &char| ch.is_ascii_alphanumeric() || ".:-_[]".contains(*ch);
     let mut masked = String::with_capacity(text.len());
-    for (_, run) in &text.chars().chunk_by(is_inner) {
+    for (_, run) in &text.chars().chunk_by(is_address_char) {
         let run: String = run.collect();
         // Trailing punctuation belongs to the sentence, not to the address.
-        let word = run.trim_end_matches([':', '.']);
+        let candidate = run.trim_end_matches([':', '.']);
         // Whatever follows `://` is a host, even if it has no dot or port.
-        if !word.is_empty() && masked.ends_with("://") || is_address(word) {
+        if !candidate.is_empty() && masked.ends_with("://") || is_address(candidate) {
             masked.push('…');
-            masked.push_str(&run[word.len()..]);
+            masked.push_str(&run[candidate.len()..]);
         } else {
             masked.push_str(&run);
         }
@@ -130,13 +130,13 @@ fn mask_addresses(text: &str) -> String {
     masked
 }
 
-fn is_address(word: &str) -> bool {
+fn is_address(candidate: &str) -> bool {
     // Require a dot in the host, or `exit:1` and `14:02` would match.
     let is_name = |host: &str| host == "localhost" || host.contains('.');
-    let has_port = word.split_once(':');
-    word.parse::<IpAddr>().is_ok()
-        || word.parse::<SocketAddr>().is_ok()
-        || has_port.is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok())
+    let host_and_port = candidate.split_once(':');
+    candidate.parse::<IpAddr>().is_ok()
+        || candidate.parse::<SocketAddr>().is_ok()
+        || host_and_port.is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok())
 }
 
 #[cfg(test)]

@@ -124,16 +124,16 @@ impl<'a> NodeHealth<'a> {
         let fault = Fault::for_node(entry);
         let all = count(entry.instances());
         let mut checks = entry.node_checks();
-        let agent = checks.find(|entry| entry.check.is_serf_health());
+        let serf_health = checks.find(|entry| entry.check.is_serf_health());
         // For a healthy node, report since when its agent has been alive.
         let since = fault
             .as_ref()
             .and_then(|it| it.since)
-            .or(agent.map(|it| it.since));
+            .or(serf_health.map(|it| it.since));
         Self {
             name: entry.node.name.as_str().into(),
             address: entry.node.address.to_string().into(),
-            has_agent: agent.is_some(),
+            has_agent: serf_health.is_some(),
             status: fault
                 .as_ref()
                 .map_or(Status::Passing, |it| it.status)

@@ -101,12 +101,12 @@ impl Read for ListChanges {
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let instances = self.service.iter().flat_map(|it| instances_of(state, it));
-        let hosts: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
+        let nodes: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
         let affects = move |entry: &Entry, service: &ServiceName| match &entry.instance {
             Some((name, _)) => name == service,
             // A change in a node's health affects the instances that are on it now.
             None => {
-                matches!(entry.kind, Kind::Status | Kind::Membership) && hosts.contains(&entry.node)
+                matches!(entry.kind, Kind::Status | Kind::Membership) && nodes.contains(&entry.node)
             }
         };
         let entries = state.history.newest_first().filter(move |entry| {

@@ -163,14 +163,14 @@ impl<'a> Overview<'a> {
             maintenance: count(faults().filter(|fault| fault.is_maintenance)),
         };
         let causes = group_causes(&node_faults, &instance_faults);
-        let troubled = unhealthy_services(catalog, &instance_faults.into_iter().into_group_map());
-        let down = count(troubled.iter().filter(|service| service.up == 0));
+        let unhealthy = unhealthy_services(catalog, &instance_faults.into_iter().into_group_map());
+        let down = count(unhealthy.iter().filter(|service| service.up == 0));
         // A name fails over if it is not registered here or has no instance up. Services that are
         // down sort first, so the search can stop early.
         let failing_over = state.failovers.enabled().filter(|(name, _)| {
             let service = name.parse().ok().and_then(|name| catalog.service(&name));
             let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
-            service.is_none() || troubled.iter().take_while(|it| it.up == 0).any(is_down)
+            service.is_none() || unhealthy.iter().take_while(|it| it.up == 0).any(is_down)
         });
         let failing_over = failing_over
             .take(MAX_CAUSES)
@@ -184,7 +184,7 @@ impl<'a> Overview<'a> {
             services: ServiceCounts {
                 all: catalog.service_count() as u64,
                 down,
-                degraded: count(&troubled) - down,
+                degraded: count(&unhealthy) - down,
             },
             instances,
             nodes: NodeCounts {
@@ -197,7 +197,7 @@ impl<'a> Overview<'a> {
             // Count before truncating, so that clients can tell how many causes are not listed.
             cause_count: count(&causes),
             causes: causes.into_iter().take(MAX_CAUSES).collect(),
-            troubled: troubled.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),
+            troubled: unhealthy.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),
             failing_over,
             recent: recent.take(MAX_RECENT_CHANGES).collect(),
             ..Self::default()
@@ -292,15 +292,15 @@ impl<'a> Overview<'a> {
     /// Returns the text that follows "down", such as ` here; dc2 answers for web`. Empty if no
     /// service has failed over.
     fn failover_clause(&self) -> String {
-        let answered = self
+        let failed_over = self
             .failing_over
             .iter()
             .filter(|it| !it.answered_by.is_empty());
-        let mut clauses = answered
+        let mut clauses = failed_over
             .take(MAX_NAMED_SERVICES)
             .map(|it| format!("{} answers for {}", it.answered_by, it.name));
         match clauses.join(", ") {
-            none if none.is_empty() => none,
+            empty if empty.is_empty() => empty,
             clauses => format!(" here; {clauses}"),
         }
     }
@@ -343,8 +343,8 @@ fn unhealthy_services<'a>(
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|left, right| {
         // Cross-multiply to compare the fractions without division.
-        let by_share = (left.up * right.all).cmp(&(right.up * left.all));
-        by_share.then_with(|| left.name.cmp(&right.name))
+        let by_fraction = (left.up * right.all).cmp(&(right.up * left.all));
+        by_fraction.then_with(|| left.name.cmp(&right.name))
     });
     rows
 }

@@ -50,11 +50,11 @@ impl Api {
         });
         let stopped: Vec<_> = stopped.map(|member| &member.name).collect();
         let voter = |address: String| {
-            let same = servers
+            let candidates = servers
                 .iter()
                 .filter(|it| it.address.to_string() == address);
             // A renamed machine appears as two members; prefer the live one.
-            let server = same.max_by_key(|it| it.status == MemberStatus::Alive);
+            let server = candidates.max_by_key(|it| it.status == MemberStatus::Alive);
             let raft_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
             Voter {
                 name: server.map_or(&address, |it| &it.name).clone(),

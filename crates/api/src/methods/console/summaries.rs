@@ -64,27 +64,27 @@ impl<'a> ServiceSummary<'a> {
                 row.node.unwrap_or_default(),
                 row.service.unwrap_or_default(),
             );
-            let parts = services.entry(service.service).or_default();
-            parts.nodes.push(node.node);
-            parts.tags.extend(service.tags.into_iter().flatten());
+            let accumulator = services.entry(service.service).or_default();
+            accumulator.nodes.push(node.node);
+            accumulator.tags.extend(service.tags.into_iter().flatten());
             let meta = service.meta.into_iter().flat_map(|meta| meta.0);
             let sources = meta.filter(|(key, value)| key == EXTERNAL_SOURCE && !value.is_empty());
-            parts.sources.extend(sources.map(|(_, value)| value));
+            accumulator.sources.extend(sources.map(|(_, value)| value));
             for check in row.checks.iter().flatten() {
-                parts.checks.add(check.status());
+                accumulator.checks.add(check.status());
             }
         }
-        services.into_iter().map(|(name, mut parts)| {
-            parts.nodes.sort_unstable();
+        services.into_iter().map(|(name, mut accumulator)| {
+            accumulator.nodes.sort_unstable();
             Self {
                 name,
-                tags: non_empty(parts.tags.into_iter().collect()),
-                instances: parts.nodes.len() as u64,
-                nodes: parts.nodes,
-                passing: parts.checks.passing,
-                warning: parts.checks.warning,
-                critical: parts.checks.critical,
-                sources: non_empty(parts.sources.into_iter().collect()),
+                tags: non_empty(accumulator.tags.into_iter().collect()),
+                instances: accumulator.nodes.len() as u64,
+                nodes: accumulator.nodes,
+                passing: accumulator.checks.passing,
+                warning: accumulator.checks.warning,
+                critical: accumulator.checks.critical,
+                sources: non_empty(accumulator.sources.into_iter().collect()),
                 gateway: Map::default(),
             }
         })
@@ -102,8 +102,8 @@ impl<'a> CatalogSummary<'a> {
             for check in row.checks.into_iter().flatten() {
                 let status = check.status();
                 checks.entry(check.name).or_default().add(status);
-                let known = worst.entry(check.service_id).or_insert(status);
-                *known = status.max(*known);
+                let current = worst.entry(check.service_id).or_insert(status);
+                *current = status.max(*current);
             }
             // An instance or a node without checks counts as passing.
             let status = |id: &str| worst.get(id).copied().unwrap_or(Status::Passing);

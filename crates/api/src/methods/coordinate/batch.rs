@@ -100,8 +100,8 @@ impl Api {
                 skips += 1;
                 continue;
             }
-            let location = NodeCoordinate { node, coordinate };
-            match self.write(&context, Update(location)).await {
+            let node_coordinate = NodeCoordinate { node, coordinate };
+            match self.write(&context, Update(node_coordinate)).await {
                 Ok(()) => (warned, reported, skips) = (false, Some(coordinate), 0),
                 // Having no known server is not a coordinate problem, so do not warn.
                 Err(error @ MethodError::NoServers) => {
@@ -138,13 +138,13 @@ fn register_pending_gauge(queue: &Arc<PendingCoordinates>, metrics: &Metrics) {
 async fn flush(server: &Server) -> Result<(), MethodError> {
     // A large queue takes several commands.
     loop {
-        let locations = pending(server).take_batch();
-        if locations.is_empty() {
+        let batch = pending(server).take_batch();
+        if batch.is_empty() {
             return Ok(());
         }
-        let operations = vec![herald_store::Operation::Coordinate(locations.clone())];
+        let operations = vec![herald_store::Operation::Coordinate(batch.clone())];
         if let Err(error) = server.commit(&RequestContext::default(), operations).await {
-            pending(server).requeue(locations);
+            pending(server).requeue(batch);
             return Err(error);
         }
     }
@@ -168,18 +168,18 @@ impl PendingCoordinates {
     ///
     /// # Errors
     /// Fails if too many nodes are pending; nothing is queued.
-    pub(super) fn put(&self, location: NodeCoordinate) -> Result<(), ProposeError> {
+    pub(super) fn put(&self, node_coordinate: NodeCoordinate) -> Result<(), ProposeError> {
         let mut newest = self.lock();
         let full = newest.len() >= MAX_PENDING_NODES;
-        match newest.entry(location.node) {
+        match newest.entry(node_coordinate.node) {
             // Replacing a pending coordinate takes no more memory, so only new nodes are rejected.
             Entry::Vacant(_) if full => {
                 return Err(ProposeError::Busy {
                     limit: MAX_PENDING_NODES,
                 });
             }
-            Entry::Vacant(entry) => drop(entry.insert(location.coordinate)),
-            Entry::Occupied(mut entry) => drop(entry.insert(location.coordinate)),
+            Entry::Vacant(entry) => drop(entry.insert(node_coordinate.coordinate)),
+            Entry::Occupied(mut entry) => drop(entry.insert(node_coordinate.coordinate)),
         }
         self.non_empty.notify_one();
         Ok(())
@@ -189,14 +189,14 @@ impl PendingCoordinates {
     fn take_batch(&self) -> Vec<NodeCoordinate> {
         let mut newest = self.lock();
         let taken = std::iter::from_fn(|| newest.pop_first());
-        let locations = taken.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
-        locations.take(MAX_BATCH_LEN).collect()
+        let batch = taken.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
+        batch.take(MAX_BATCH_LEN).collect()
     }
 
     /// Requeues coordinates that could not be written, unless a newer one is pending.
-    fn requeue(&self, locations: Vec<NodeCoordinate>) {
+    fn requeue(&self, batch: Vec<NodeCoordinate>) {
         let mut newest = self.lock();
-        for NodeCoordinate { node, coordinate } in locations {
+        for NodeCoordinate { node, coordinate } in batch {
             newest.entry(node).or_insert(coordinate);
         }
     }
@@ -227,7 +227,7 @@ mod tests {
     use herald_store::open_server;
     use herald_types::{Address, Meta, Node};
 
-    fn location(node: &str, position: u32) -> NodeCoordinate {
+    fn node_coordinate_at(node: &str, position: u32) -> NodeCoordinate {
         let mut coordinate = Coordinate::ORIGIN;
         coordinate.vector[0] = position.into();
         let node = node.parse().unwrap();
@@ -237,8 +237,8 @@ mod tests {
     async fn api(tasks: &Tasks) -> Api {
         let (writer, reader) = open_server();
         let metrics = Metrics::new();
-        let proposer = raft::start_single_node(writer, &metrics, tasks).await;
-        Api::new(config(), reader, proposer)
+        let raft_node = raft::start_single_node(writer, &metrics, tasks).await;
+        Api::new(config(), reader, raft_node)
     }
 
     fn config() -> Config {
@@ -272,13 +272,13 @@ mod tests {
     }
 
     /// Waits until the state has this coordinate.
-    async fn wait_for_location(api: &Api, location: NodeCoordinate) {
-        let key = herald_store::coordinate::Coordinates::scope_of(&location.node).into();
+    async fn wait_for_coordinate(api: &Api, node_coordinate: NodeCoordinate) {
+        let key = herald_store::coordinate::Coordinates::scope_of(&node_coordinate.node).into();
         let mut watcher = api.reader().watch(&key);
         loop {
             let state = api.reader().state();
-            let found = state.coordinates.for_node(&location.node);
-            if found.is_some_and(|found| found.value.coordinate == location.coordinate) {
+            let found = state.coordinates.for_node(&node_coordinate.node);
+            if found.is_some_and(|found| found.value.coordinate == node_coordinate.coordinate) {
                 return;
             }
             watcher.changed().await;
@@ -295,20 +295,20 @@ mod tests {
         }
         api.start_coordinate_writer(Duration::from_millis(200), &Metrics::new(), &tasks);
         let locate = async |node, position| {
-            api.write(&context, Update(location(node, position)))
+            api.write(&context, Update(node_coordinate_at(node, position)))
                 .await
                 .unwrap();
         };
         locate("a", 1).await;
         locate("nobody", 1).await;
-        wait_for_location(&api, location("a", 1)).await;
+        wait_for_coordinate(&api, node_coordinate_at("a", 1)).await;
         let first = api.reader().applied();
         for position in 2..50 {
             locate("a", position).await;
             locate("b", position).await;
         }
-        wait_for_location(&api, location("b", 49)).await;
-        wait_for_location(&api, location("a", 49)).await;
+        wait_for_coordinate(&api, node_coordinate_at("b", 49)).await;
+        wait_for_coordinate(&api, node_coordinate_at("a", 49)).await;
         // On a busy machine, further periods may have started in between.
         assert!(api.reader().applied().0 - first.0 < 10);
         assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -318,7 +318,7 @@ mod tests {
     async fn update_fails_without_servers_or_for_unknown_datacenter() {
         let context = RequestContext::default();
         let rejected = Api::client(config())
-            .write(&context, Update(location("a", 1)))
+            .write(&context, Update(node_coordinate_at("a", 1)))
             .await;
         assert_eq!(rejected, Err(MethodError::NoServers));
         let remote = RequestContext {
@@ -327,7 +327,7 @@ mod tests {
         };
         let tasks = Tasks::new();
         let api = api(&tasks).await;
-        let rejected = api.write(&remote, Update(location("a", 1))).await;
+        let rejected = api.write(&remote, Update(node_coordinate_at("a", 1))).await;
         assert_eq!(rejected, Err(MethodError::NoPathToDatacenter));
         assert_eq!(pending(api.server().unwrap()).len(), 0);
     }
@@ -339,7 +339,7 @@ mod tests {
         let samples = std::cell::Cell::new(0);
         let sample = || {
             samples.set(samples.get() + 1);
-            (3, location("a", samples.get()).coordinate)
+            (3, node_coordinate_at("a", samples.get()).coordinate)
         };
         let start = clock::now();
         let report = api.report_coordinates("a".parse().unwrap(), sample);
@@ -348,7 +348,7 @@ mod tests {
         // Two samples per report, plus one before the report that never happened.
         assert!((21..=41).contains(&samples.get()), "{}", samples.get());
         let queue = pending(api.server().unwrap()).take_batch();
-        assert_eq!(queue, [location("a", samples.get() - 1)]);
+        assert_eq!(queue, [node_coordinate_at("a", samples.get() - 1)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -380,31 +380,39 @@ mod tests {
     fn latest_coordinate_of_a_node_wins() {
         let queue = PendingCoordinates::default();
         for (node, position) in [("b", 1), ("a", 2), ("B", 3)] {
-            queue.put(location(node, position)).unwrap();
+            queue.put(node_coordinate_at(node, position)).unwrap();
         }
         let taken = queue.take_batch();
-        assert_eq!(taken, [location("a", 2), location("b", 3)]);
-        queue.put(location("b", 4)).unwrap();
+        assert_eq!(
+            taken,
+            [node_coordinate_at("a", 2), node_coordinate_at("b", 3)]
+        );
+        queue.put(node_coordinate_at("b", 4)).unwrap();
         queue.requeue(taken);
-        assert_eq!(queue.take_batch(), [location("a", 2), location("b", 4)]);
+        assert_eq!(
+            queue.take_batch(),
+            [node_coordinate_at("a", 2), node_coordinate_at("b", 4)]
+        );
     }
 
     #[test]
     fn full_queue_rejects_only_new_nodes() {
         let queue = PendingCoordinates::default();
         for number in 0..MAX_PENDING_NODES {
-            queue.put(location(&format!("n{number}"), 0)).unwrap();
+            queue
+                .put(node_coordinate_at(&format!("n{number}"), 0))
+                .unwrap();
         }
-        let rejected = queue.put(location("one-more", 0));
+        let rejected = queue.put(node_coordinate_at("one-more", 0));
         assert_eq!(
             rejected,
             Err(ProposeError::Busy {
                 limit: MAX_PENDING_NODES
             })
         );
-        queue.put(location("n7", 1)).unwrap();
+        queue.put(node_coordinate_at("n7", 1)).unwrap();
         assert_eq!(queue.len(), MAX_PENDING_NODES);
         assert_eq!(queue.take_batch().len(), MAX_BATCH_LEN);
-        queue.put(location("one-more", 0)).unwrap();
+        queue.put(node_coordinate_at("one-more", 0)).unwrap();
     }
 }

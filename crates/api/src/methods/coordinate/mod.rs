@@ -118,8 +118,8 @@ impl Write for Update {
     type Reply = ();
 
     fn new(request: CoordinateUpdate<'_>) -> Result<Self, MethodError> {
-        let (_, location) = request.validate().map_err(MethodError::invalid)?;
-        Ok(Self(location))
+        let (_, node_coordinate) = request.validate().map_err(MethodError::invalid)?;
+        Ok(Self(node_coordinate))
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -172,14 +172,14 @@ fn by_datacenter(
     members: &[Member],
     coordinate_of: impl Fn(&str) -> Option<Coordinate>,
 ) -> Vec<DatacenterRecord> {
-    let mut found: BTreeMap<&str, Vec<LocationRecord>> = BTreeMap::new();
+    let mut servers_by_datacenter: BTreeMap<&str, Vec<LocationRecord>> = BTreeMap::new();
     let is_present =
         |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
     for member in members.iter().filter(is_present) {
         let Some(datacenter) = member.tags.get("dc") else {
             continue;
         };
-        let servers = found.entry(datacenter).or_default();
+        let servers = servers_by_datacenter.entry(datacenter).or_default();
         if let Some(coordinate) = coordinate_of(&member.name) {
             servers.push(LocationRecord::new(
                 short_name(member, datacenter),
@@ -191,8 +191,10 @@ fn by_datacenter(
     known
         .iter()
         .map(|datacenter| {
-            let mut servers = found.remove(datacenter.as_str()).unwrap_or_default();
-            servers.sort_unstable_by(|one, other| one.node.cmp(&other.node));
+            let mut servers = servers_by_datacenter
+                .remove(datacenter.as_str())
+                .unwrap_or_default();
+            servers.sort_unstable_by(|left, right| left.node.cmp(&right.node));
             DatacenterRecord {
                 datacenter: datacenter.to_string(),
                 area: "wan".to_owned(),
@@ -209,8 +211,8 @@ fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
     node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
 }
 
-fn to_record(location: &NodeCoordinate) -> LocationRecord {
-    LocationRecord::new(location.node.as_str(), &location.coordinate)
+fn to_record(node_coordinate: &NodeCoordinate) -> LocationRecord {
+    LocationRecord::new(node_coordinate.node.as_str(), &node_coordinate.coordinate)
 }
 
 /// The components of a coordinate. Input may have any length, but only as many components as there
@@ -338,7 +340,7 @@ const MAX_SEGMENT_CHARS: usize = 64;
 
 /// An invalid coordinate update. No state changed; a retry fails again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LocationError {
+pub enum CoordinateUpdateError {
     /// The node name is missing.
     #[error("Must provide node")]
     NoNode,
@@ -382,18 +384,19 @@ impl CoordinateUpdate<'_> {
     /// Validates the update. Returns the datacenter, if one is named, and the node's coordinate.
     ///
     /// # Errors
-    /// [`LocationError`] if the datacenter is invalid, the node or coordinate is missing or
+    /// [`CoordinateUpdateError`] if the datacenter is invalid, the node or coordinate is missing or
     /// invalid, or a segment is named.
-    pub fn validate(self) -> Result<(Option<Datacenter>, NodeCoordinate), LocationError> {
-        let datacenter =
-            parse_non_empty(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;
-        let node = parse_non_empty(&self.node)?.ok_or(LocationError::NoNode)?;
+    pub fn validate(self) -> Result<(Option<Datacenter>, NodeCoordinate), CoordinateUpdateError> {
+        let datacenter = parse_non_empty(&self.datacenter)
+            .map_err(|_| CoordinateUpdateError::NoPathToDatacenter)?;
+        let node = parse_non_empty(&self.node)?.ok_or(CoordinateUpdateError::NoNode)?;
         if !self.segment.is_empty() {
             let segment = self.segment.chars().take(MAX_SEGMENT_CHARS).collect();
-            return Err(LocationError::Segment { segment });
+            return Err(CoordinateUpdateError::Segment { segment });
         }
-        let it = self.coordinate.ok_or(LocationError::NoCoordinate)?;
-        let coordinate = Coordinate::new(it.vector.as_slice(), it.error, it.adjustment, it.height)?;
+        let raw = self.coordinate.ok_or(CoordinateUpdateError::NoCoordinate)?;
+        let coordinate =
+            Coordinate::new(raw.vector.as_slice(), raw.error, raw.adjustment, raw.height)?;
         Ok((datacenter, NodeCoordinate { node, coordinate }))
     }
 }

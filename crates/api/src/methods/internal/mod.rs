@@ -71,8 +71,8 @@ impl Write for EventFire {
     }
 
     async fn run(self, server: &Server, _: &RequestContext) -> Result<Encoded, MethodError> {
-        let pools = server.membership.as_ref().ok_or(MethodError::NoServers)?;
-        let fired = event::fire(&pools.lan, &self.name, &self.payload).await;
+        let membership = server.membership.as_ref().ok_or(MethodError::NoServers)?;
+        let fired = event::fire(&membership.lan, &self.name, &self.payload).await;
         fired.map_err(MethodError::invalid)?;
         // Consul agents expect query metadata in the reply, although no state was read.
         Ok(Encoded(encode(&QueryMeta {
@@ -243,11 +243,11 @@ impl Read for ServiceDump {
         };
         let has_tag = |tag: &String| {
             let mut tags = service.tags.iter().flatten();
-            tags.any(|have| have.eq_ignore_ascii_case(tag))
+            tags.any(|candidate| candidate.eq_ignore_ascii_case(tag))
         };
         let has_pair = |(key, value): &(String, String)| {
             let mut pairs = node.meta.iter().flat_map(|meta| &meta.0);
-            pairs.any(|have| have.0 == *key && have.1 == *value)
+            pairs.any(|candidate| candidate.0 == *key && candidate.1 == *value)
         };
         self.names.as_ref().is_none_or(is_named)
             && self.selection.tags.iter().all(has_tag)
@@ -285,7 +285,7 @@ fn dump<'a>(
 /// # Errors
 /// Fails if the caller has no verified certificate, the operation is unknown, the key is invalid,
 /// the relay factor is too large, or a change is limited to the LAN pool.
-pub(super) async fn keyring_operation(methods: &RpcService, call: Call<'_>) -> CallResult {
+pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> CallResult {
     if !call.verified {
         return Err(invalid_request(UNVERIFIED_CALLER_MESSAGE));
     }
@@ -305,11 +305,11 @@ pub(super) async fn keyring_operation(methods: &RpcService, call: Call<'_>) -> C
         writes: operation != KeyOperation::List,
         ..Resource::KEYRING.read("")
     };
-    methods.api.authorize(&context, &[permission])?;
+    service.api.authorize(&context, &[permission])?;
     // The forwarding server queries the WAN pool and the other datacenters itself.
     let lan_only = request.local_only || request.forwarded;
     let options = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(invalid_request)?;
-    let (api, membership) = (&methods.api, &methods.membership);
+    let (api, membership) = (&service.api, &service.membership);
     let results = api
         .query_keyring(&context, membership, &operation, options)
         .await;

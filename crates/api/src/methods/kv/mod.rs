@@ -130,8 +130,8 @@ impl Write for Apply {
 
     fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
         let Some(verb) = request.verb.parse().ok().filter(|it: &Verb| it.is_write()) else {
-            let text = format!("Invalid KVS operation '{}'", request.verb);
-            return Err(MethodError::Invalid(text));
+            let message = format!("Invalid KVS operation '{}'", request.verb);
+            return Err(MethodError::Invalid(message));
         };
         request.entry.to_operation(verb).map(Self)
     }
@@ -202,8 +202,8 @@ pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), Meth
         return Ok(());
     }
     let key = herald_base::document::quote_truncated(key);
-    let text = format!("Value for key {key} is too large ({bytes} > {limit} bytes)");
-    Err(MethodError::TooLarge(text))
+    let message = format!("Value for key {key} is too large ({bytes} > {limit} bytes)");
+    Err(MethodError::TooLarge(message))
 }
 
 /// Lists one key, if it exists.
@@ -311,7 +311,9 @@ impl Read for ListKeys {
             let found = name[prefix.len()..].find(separator);
             // An empty separator would match at offset 0, but means no truncation.
             let found = found.filter(|_| !separator.is_empty());
-            found.map_or(name, |at| &name[..prefix.len() + at + separator.len()])
+            found.map_or(name, |offset| {
+                &name[..prefix.len() + offset + separator.len()]
+            })
         });
         // The keys are sorted, so equal truncated names are adjacent.
         itertools::Itertools::dedup(names).map(Text::from)

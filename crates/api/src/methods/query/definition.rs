@@ -155,13 +155,13 @@ impl<'a> PreparedQuery<'a> {
     }
 
     fn validate(&self, bytes: usize) -> Result<(), String> {
-        for (what, bytes, limit) in [
+        for (field, bytes, limit) in [
             ("Name", self.name.len(), MAX_NAME_BYTES),
             ("the definition", bytes, MAX_DEFINITION_BYTES),
         ] {
             if bytes > limit {
                 return Err(format!(
-                    "{what} has {bytes} bytes, at most {limit} are allowed"
+                    "{field} has {bytes} bytes, at most {limit} are allowed"
                 ));
             }
         }
@@ -184,7 +184,8 @@ impl ServiceQuery<'_> {
     fn validate(&self) -> Result<(), String> {
         let failover = &self.failover;
         let has_targets = failover.targets.iter().flatten().count() > 0;
-        let has_others = failover.nearest != 0 || failover.datacenters.iter().flatten().count() > 0;
+        let has_datacenters =
+            failover.nearest != 0 || failover.datacenters.iter().flatten().count() > 0;
         if self.service.is_empty() {
             return Err("Must provide a Service name to query".to_owned());
         }
@@ -194,7 +195,7 @@ impl ServiceQuery<'_> {
         if failover.nearest < 0 {
             return Err(format!("Bad NearestN '{}', must be >= 0", failover.nearest));
         }
-        if has_targets && has_others {
+        if has_targets && has_datacenters {
             return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
         }
         // Users may not set keys with this prefix, but agents do, so queries may match on them.

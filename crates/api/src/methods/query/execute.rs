@@ -167,11 +167,11 @@ impl Api {
         context: &RequestContext,
         query: Option<&PreparedQuery<'_>>,
     ) -> Result<Arc<dyn TokenPermissions>, MethodError> {
-        let mut reader = context.clone();
+        let mut query_context = context.clone();
         if let Some(query) = query.filter(|query| !query.token.is_empty()) {
-            reader.token = Some((&*query.token).into());
+            query_context.token = Some((&*query.token).into());
         }
-        self.authorize(&reader, &[])
+        self.authorize(&query_context, &[])
     }
 }
 
@@ -193,21 +193,21 @@ fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, Me
 }
 
 /// Serves `PreparedQuery.Execute`.
-pub(crate) async fn serve_execute(methods: &RpcService, call: Call<'_>) -> CallResult {
-    let (request, context) = (rpc::decode(call)?, methods.context(call)?);
+pub(crate) async fn serve_execute(service: &RpcService, call: Call<'_>) -> CallResult {
+    let (request, context) = (rpc::decode(call)?, service.context(call)?);
     let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
-    Ok(methods
+    Ok(service
         .api
-        .execute_query(&context, &request, &methods.limiter, encoder)
+        .execute_query(&context, &request, &service.limiter, encoder)
         .await??)
 }
 
 /// Serves `PreparedQuery.ExecuteRemote`: executes a query sent by another datacenter, without
 /// failover.
-pub(crate) async fn serve_execute_remote(methods: &RpcService, call: Call<'_>) -> CallResult {
+pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -> CallResult {
     let (request, mut context): (ExecuteRemoteRequest<'_>, _) =
-        (rpc::decode(call)?, methods.context(call)?);
-    let api = &methods.api;
+        (rpc::decode(call)?, service.context(call)?);
+    let api = &service.api;
     // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
     let permissions = api.query_permissions(&context, Some(&request.query))?;
@@ -232,7 +232,7 @@ pub(crate) async fn serve_execute_remote(methods: &RpcService, call: Call<'_>) -
         permissions,
     );
     Ok(execution
-        .run(&methods.limiter, move |result| encode_result(&result, meta))
+        .run(&service.limiter, move |result| encode_result(&result, meta))
         .await??)
 }
 

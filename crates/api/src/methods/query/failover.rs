@@ -42,8 +42,8 @@ pub(super) async fn fail_over(
 ) -> Result<Vec<u8>, MethodError> {
     let mut empty = QueryResult::empty(&request.query, &server.config.datacenter);
     // The first datacenter is the local one.
-    let others = server.datacenters().split_off(1);
-    for destination in destinations(&request.query.service.failover, &others) {
+    let remote_datacenters = server.datacenters().split_off(1);
+    for destination in destinations(&request.query.service.failover, &remote_datacenters) {
         empty.failovers += 1;
         let datacenter = match destination {
             Destination::Datacenter(datacenter) => datacenter,
@@ -74,8 +74,13 @@ pub(super) async fn fail_over(
 
 /// Lists the nearest datacenters and then the named targets, omitting duplicates and unknown
 /// datacenters.
-fn destinations<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<Destination<'a>> {
-    let nearest = others.iter().take(failover.nearest.try_into().unwrap_or(0));
+fn destinations<'a>(
+    failover: &QueryFailover<'a>,
+    remote_datacenters: &[Datacenter],
+) -> Vec<Destination<'a>> {
+    let nearest = remote_datacenters
+        .iter()
+        .take(failover.nearest.try_into().unwrap_or(0));
     let named = failover
         .targets()
         .filter_map(|FailoverTarget { peer, datacenter }| {
@@ -85,7 +90,7 @@ fn destinations<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<
             datacenter
                 .parse()
                 .ok()
-                .filter(|it| others.contains(it))
+                .filter(|it| remote_datacenters.contains(it))
                 .map(Destination::Datacenter)
         });
     nearest
@@ -119,14 +124,14 @@ async fn execute_remote(
         deadline: Some(TIMEOUT),
         ..context.clone()
     };
-    let remote = server.remote(datacenter)?;
-    let response = remote
+    let forwarder = server.remote(datacenter)?;
+    let response = forwarder
         .read(&context, EXECUTE_REMOTE, &encode(request))
         .await;
     // Remember the failure, so that the next queries skip this datacenter without waiting for a
     // timeout.
     if response.as_ref().is_err_and(|error| !error.is_rejection()) {
-        remote.servers.record_failure(context.consistency);
+        forwarder.servers.record_failure(context.consistency);
     }
     let bytes = response?;
     // Read only the length; the rows are passed on without being decoded.

@@ -163,11 +163,11 @@ impl Write for Apply {
                 server.config.limits.max_prepared_queries_per_client,
             );
             // Limit each client, so that a single one cannot use up the datacenter's queries.
-            let own = state
+            let by_creator = state
                 .queries
                 .all()
                 .filter(|row| row.value.0.creator == query.creator);
-            if own.count() >= limit {
+            if by_creator.count() >= limit {
                 return Err(MethodError::TooMany(format!(
                     "failed inserting query: {} has created {limit} prepared queries, which is the limit \
                      (limits.max_prepared_queries_per_client)",
@@ -323,8 +323,8 @@ impl Read for Explain {
 fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
     let query = definition.clone().into_query()?;
     if query.is_template {
-        let trial = template::render(&mut definition, &query.name, &PatternCache::default());
-        trial.map_err(MethodError::invalid)?;
+        let rendered = template::render(&mut definition, &query.name, &PatternCache::default());
+        rendered.map_err(MethodError::invalid)?;
     }
     Ok(query)
 }

@@ -160,23 +160,25 @@ pub(crate) fn register_permissions<'a>(
     state: &'a State,
 ) -> Vec<Permission<'a>> {
     let (node, service) = (&registration.node, registration.service.as_ref());
-    let (mut host, mut permissions) = (state.catalog.node(&node.name), Vec::new());
+    let (mut node_entry, mut permissions) = (state.catalog.node(&node.name), Vec::new());
     // A missing node is created even with `SkipNodeUpdate`.
-    if !registration.skip_node_update || host.is_none() {
+    if !registration.skip_node_update || node_entry.is_none() {
         permissions.push(Resource::NODE.write(node.name.as_str()));
         // A known ID with a new name renames that node.
         let renamed = node.id.and_then(|id| state.catalog.node_by_id(id));
         permissions.extend(renamed.map(|entry| write_permission(entry, None)));
-        host = renamed.or(host);
+        node_entry = renamed.or(node_entry);
     }
     permissions.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
-    let Some(host) = host else { return permissions };
+    let Some(node_entry) = node_entry else {
+        return permissions;
+    };
     let new = service.map(|service| &service.id);
     // Reusing an instance ID overwrites that instance, which may belong to another service.
-    let replaced = new.filter(|id| host.instance(id).is_some());
-    permissions.extend(replaced.map(|id| write_permission(host, Some(id))));
+    let replaced = new.filter(|id| node_entry.instance(id).is_some());
+    permissions.extend(replaced.map(|id| write_permission(node_entry, Some(id))));
     for check in &registration.checks {
-        let replaced = host.check(&check.id).map(|entry| &entry.check);
+        let replaced = node_entry.check(&check.id).map(|entry| &entry.check);
         // A check needs permission on both its old and its new owner.
         let owners = replaced
             .into_iter()
@@ -184,7 +186,7 @@ pub(crate) fn register_permissions<'a>(
             .map(|it| it.service_id.as_ref());
         // The service being registered is already covered above.
         let others = owners.filter(|owner| owner.is_none() || *owner != new);
-        permissions.extend(others.map(|owner| write_permission(host, owner)));
+        permissions.extend(others.map(|owner| write_permission(node_entry, owner)));
     }
     permissions
 }
@@ -194,23 +196,25 @@ pub(crate) fn deregister_permissions<'a>(
     target: &'a Deregistration,
     state: &'a State,
 ) -> Vec<Permission<'a>> {
-    let Some(host) = state.catalog.node(target.node()) else {
+    let Some(node_entry) = state.catalog.node(target.node()) else {
         return vec![Resource::NODE.write(target.node().as_str())];
     };
     let owner = match target {
         Deregistration::Node(_) => None,
         Deregistration::Service(_, id) => Some(id),
-        Deregistration::Check(_, id) => host.check(id).and_then(|it| it.check.service_id.as_ref()),
+        Deregistration::Check(_, id) => node_entry
+            .check(id)
+            .and_then(|it| it.check.service_id.as_ref()),
     };
-    vec![write_permission(host, owner)]
+    vec![write_permission(node_entry, owner)]
 }
 
-/// Returns the permission to change an instance on `host`, or the node itself if there is no such
+/// Returns the permission to change an instance on `node_entry`, or the node itself if there is no such
 /// instance.
-fn write_permission<'a>(host: &'a NodeEntry, instance: Option<&ServiceId>) -> Permission<'a> {
-    match instance.and_then(|id| host.instance(id)) {
+fn write_permission<'a>(node_entry: &'a NodeEntry, instance: Option<&ServiceId>) -> Permission<'a> {
+    match instance.and_then(|id| node_entry.instance(id)) {
         Some(instance) => Resource::SERVICE.write(instance.service.name.as_str()),
-        None => Resource::NODE.write(host.node.name.as_str()),
+        None => Resource::NODE.write(node_entry.node.name.as_str()),
     }
 }
 
@@ -232,8 +236,8 @@ async fn claim_node(
         tokio::time::sleep(NAME_CONFLICT_POLL_INTERVAL).await;
     }
     // Consul agents do not always send their node ID, so also identify the caller by its address.
-    if let (Some(pools), Some(source)) = (&server.membership, context.source)
-        && pools.lan.rejected_name_claim(node.as_str(), source)
+    if let (Some(membership), Some(source)) = (&server.membership, context.source)
+        && membership.lan.rejected_name_claim(node.as_str(), source)
     {
         let owner = server
             .reader
@@ -250,10 +254,10 @@ async fn claim_node(
 }
 
 /// Warns about names in a registration that will cause trouble for clients. Only names missing from
-/// the `known` catalog are logged, so that each is reported once rather than on every write.
-fn warn_about_names(registration: &Registration, known: &Catalog) {
+/// the `catalog` catalog are logged, so that each is reported once rather than on every write.
+fn warn_about_names(registration: &Registration, catalog: &Catalog) {
     let node = &registration.node.name;
-    if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
+    if catalog.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
         tracing::warn!(
             %node,
             "node name is hard to look up over DNS: use a-z, 0-9, - and ."
@@ -261,7 +265,7 @@ fn warn_about_names(registration: &Registration, known: &Catalog) {
     }
     if let Some(service) = &registration.service
         && let Err(error) = Failover::from_meta(&service.meta)
-        && known
+        && catalog
             .node(node)
             .is_none_or(|it| it.instance(&service.id).is_none())
     {
@@ -269,7 +273,7 @@ fn warn_about_names(registration: &Registration, known: &Catalog) {
         tracing::warn!(service = %service.name, "{error}; it has no effect");
     }
     if let Some(service) = &registration.service
-        && known.service(&service.name).is_none()
+        && catalog.service(&service.name).is_none()
         && !is_dns_label(service.name.as_str())
     {
         tracing::warn!(

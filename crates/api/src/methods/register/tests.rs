@@ -217,7 +217,7 @@ async fn zero_fields_are_not_stored() {
         .call("Catalog.Register", &json_to_msgpack(&registration))
         .await;
     assert!(response.is_ok(), "{response:?}");
-    let state = fixture.methods.api.reader().state();
+    let state = fixture.service.api.reader().state();
     let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
     assert_eq!(entry.instances().next().unwrap().service.passthrough, None);
 }
@@ -281,12 +281,12 @@ async fn agent_with_a_conflicting_name_cannot_change_the_node() {
         service_id: "web".into(),
         ..DeregisterRequest::default()
     });
-    let own = Ipv4Addr::LOCALHOST;
+    let owner = Ipv4Addr::LOCALHOST;
     for (ip, method, request, is_accepted) in [
         (other, "Catalog.Register", &registration, false),
-        (own, "Catalog.Register", &registration, true),
+        (owner, "Catalog.Register", &registration, true),
         (other, "Catalog.Deregister", &removal, false),
-        (own, "Catalog.Deregister", &removal, true),
+        (owner, "Catalog.Deregister", &removal, true),
     ] {
         let response = fixture.call_from(ip, method, request).await;
         assert_eq!(
@@ -436,7 +436,7 @@ async fn check_and_checks_are_both_registered_with_their_types() {
     let response = checks(&fixture, "n1").await;
     let response: HealthChecksReply<'_> = from_msgpack(&response);
     let all = response.health_checks.unwrap();
-    let shown: Vec<_> = all
+    let summary: Vec<_> = all
         .iter()
         .map(|check| (&*check.id, &*check.check_type, &*check.status, &*check.node))
         .collect();
@@ -445,7 +445,7 @@ async fn check_and_checks_are_both_registered_with_their_types() {
         ("three", "", "critical", "n1"),
         ("two", "maintenance", "critical", "n1"),
     ];
-    assert_eq!(shown, expected);
+    assert_eq!(summary, expected);
 }
 
 #[tokio::test]

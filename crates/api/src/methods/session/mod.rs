@@ -221,11 +221,11 @@ impl Write for TimeLeft {
         {
             return Ok(Encoded(response));
         }
-        let left = timers::with_timers(server, |timers| {
-            let left = |(timer, name)| (name, nanoseconds(Some(timers.remaining(timer))));
-            running.into_iter().map(left).collect()
+        let remaining = timers::with_timers(server, |timers| {
+            let remaining = |(timer, name)| (name, nanoseconds(Some(timers.remaining(timer))));
+            running.into_iter().map(remaining).collect()
         });
-        Ok(Encoded(encode(&Map(left))))
+        Ok(Encoded(encode(&Map(remaining))))
     }
 }
 
@@ -243,13 +243,13 @@ impl Api {
                 .is_none_or(|it| !it.has_consul_servers())
                 .then_some(())?;
             let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
-            let Map::<u64>(left) = reply.decode().ok()?;
+            let Map::<u64>(remaining) = reply.decode().ok()?;
             // Never report zero for a timer that is still listed.
             let tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
-            let rounded = |(name, left): (Text<'_>, _)| {
-                (name.into(), Duration::from_millis(100 * tenths(left)))
+            let rounded = |(name, remaining): (Text<'_>, _)| {
+                (name.into(), Duration::from_millis(100 * tenths(remaining)))
             };
-            Some(left.into_iter().map(rounded).collect())
+            Some(remaining.into_iter().map(rounded).collect())
         };
         let response = tokio::time::timeout(TIME_LEFT_TIMEOUT, call).await;
         response.ok().flatten().unwrap_or_default()

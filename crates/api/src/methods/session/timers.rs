@@ -89,10 +89,10 @@ impl Timers {
     /// due, and the next deadline.
     fn scan(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
         // Rebuild the map, which drops the timers of entries that no longer exist.
-        let (now, before) = (clock::now(), std::mem::take(&mut self.deadlines));
+        let (now, previous) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
             // A timer starts when a scan first sees it, so it can only run longer than promised.
-            let deadline = before.get(&timer).copied().unwrap_or(now + timer.1);
+            let deadline = previous.get(&timer).copied().unwrap_or(now + timer.1);
             self.deadlines.insert(timer, deadline);
             deadline <= now
         };
@@ -179,7 +179,7 @@ async fn commit(
     for expiries in commands {
         let sessions = expiries
             .iter()
-            .filter(|end| matches!(end, Operation::Session(_)));
+            .filter(|operation| matches!(operation, Operation::Session(_)));
         let count = sessions.count() as u64;
         // A leader that was paused has missed renewals, so its successor must not accept this
         // command.

@@ -143,9 +143,9 @@ impl Lookup for Stats {
 /// Serves `Status.Heartbeat`: a stale blocking query on the `consul` service that returns no rows.
 /// It also returns when this server knows no leader, so an agent may consider itself up to date
 /// while the call is pending.
-pub(super) async fn heartbeat(methods: &RpcService, call: Call<'_>) -> CallResult {
+pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
-    let keys =
+    let scopes =
         [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
     let non_blocking = RequestContext {
         token: token(call),
@@ -157,16 +157,16 @@ pub(super) async fn heartbeat(methods: &RpcService, call: Call<'_>) -> CallResul
         wait: Some(Duration::from_nanos(request.wait)),
         ..non_blocking.clone()
     };
-    methods.api.authorize(&non_blocking, &[])?;
-    let server = methods.api.server()?;
+    service.api.authorize(&non_blocking, &[])?;
+    let server = service.api.server()?;
     let mut status = server.raft.subscribe_status();
     tokio::select! {
-        result = server.blocking_query(&blocking, &keys) => drop(result.map_err(MethodError::from)?),
+        result = server.blocking_query(&blocking, &scopes) => drop(result.map_err(MethodError::from)?),
         _ = status.wait_for(|status| status.leader.is_none()) => {}
     }
     // Read again, so that the metadata is current whichever branch ended the wait.
     let (_, meta) = server
-        .blocking_query(&non_blocking, &keys)
+        .blocking_query(&non_blocking, &scopes)
         .await
         .map_err(MethodError::from)?;
     Ok(encode(&QueryMeta::from(meta)))

@@ -11,8 +11,8 @@ async fn status_responses_match_the_recordings() {
     for file in ["agent_status.json", "check_status.json"] {
         for call in recorded_calls(file) {
             match fixture.call(&call.method, &call.request).await {
-                Ok(answer) => assert_eq!(answer, call.response, "{}", call.method),
-                Err(fault) => assert_eq!(fault.to_string(), call.error),
+                Ok(response) => assert_eq!(response, call.response, "{}", call.method),
+                Err(error) => assert_eq!(error.to_string(), call.error),
             }
             compared += 1;
         }
@@ -23,10 +23,10 @@ async fn status_responses_match_the_recordings() {
 #[tokio::test]
 async fn raft_stats_report_the_last_index() {
     let fixture = Fixture::new().await;
-    let answer = fixture.call("Status.RaftStats", &[0x80]).await.unwrap();
-    let stats: RaftStats = from_msgpack(&answer);
-    let applied = fixture.methods.api.reader().applied().0;
+    let response = fixture.call("Status.RaftStats", &[0x80]).await.unwrap();
+    let stats: RaftStats = from_msgpack(&response);
+    let applied = fixture.service.api.reader().applied().0;
     let expected = ("0", TERM, applied);
-    let found = (&*stats.last_contact, stats.last_term, stats.last_index);
-    assert_eq!(found, expected);
+    let actual = (&*stats.last_contact, stats.last_term, stats.last_index);
+    assert_eq!(actual, expected);
 }

@@ -56,8 +56,8 @@ async fn blocking_query_wakes_only_for_its_service() {
     let seen = index(&fixture, &encoded_request("web", 0)).await;
     let request = encoded_request("web", seen);
     let mut waiting = pin!(index(&fixture, &request));
-    let still = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
-    assert!(still.await.is_err());
+    let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
+    assert!(pending.await.is_err());
     fixture
         .call_ok("Catalog.Register", &register("db", 1))
         .await;
@@ -65,8 +65,8 @@ async fn blocking_query_wakes_only_for_its_service() {
     fixture
         .call_ok("Catalog.Register", &register("web", 1))
         .await;
-    let still = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
-    assert!(still.await.is_err());
+    let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
+    assert!(pending.await.is_err());
     fixture
         .call_ok("Catalog.Register", &register("web", 2))
         .await;

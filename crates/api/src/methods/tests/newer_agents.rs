@@ -13,7 +13,7 @@ use crate::wire::{
 fn instance<'a>(
     node: &'a str,
     tag: &'a str,
-    [own, node_status]: [&'a str; 2],
+    [service_status, node_status]: [&'a str; 2],
 ) -> RegisterRequest<'a> {
     let check = |id: &'a str, status: &'a str, service: &'a str| HealthCheck {
         node: node.into(),
@@ -35,7 +35,7 @@ fn instance<'a>(
             ..NodeService::default()
         }),
         checks: Some(vec![
-            check("own", own, "web"),
+            check("own", service_status, "web"),
             check("node", node_status, ""),
         ]),
         ..RegisterRequest::default()
@@ -95,7 +95,7 @@ async fn server_applies_the_health_filter() {
 #[tokio::test]
 async fn reads_for_a_peered_cluster_are_empty() {
     let fixture = populated_fixture().await;
-    for (peer, found) in [("", true), ("east", false)] {
+    for (peer, has_rows) in [("", true), ("east", false)] {
         let options = || options(peer, "");
         let service = ServiceRequest {
             datacenter: "dc1".into(),
@@ -121,32 +121,32 @@ async fn reads_for_a_peered_cluster_are_empty() {
         };
         let reply = fixture.call_ok("Health.ServiceNodes", &service).await;
         let reply = from_msgpack::<CheckServiceNodesReply<'_>>(&reply);
-        assert_eq!(reply.nodes.is_some(), found);
+        assert_eq!(reply.nodes.is_some(), has_rows);
         assert!(reply.meta.index > 1, "the index must be the service's");
         let reply = fixture.call_ok("Catalog.ServiceNodes", &service).await;
         let reply = from_msgpack::<ServiceNodesReply<'_>>(&reply);
-        assert_eq!(reply.service_nodes.is_some(), found);
+        assert_eq!(reply.service_nodes.is_some(), has_rows);
         let reply = fixture.call_ok("Health.ServiceChecks", &service).await;
         let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
-        assert_eq!(reply.health_checks.is_some(), found);
+        assert_eq!(reply.health_checks.is_some(), has_rows);
         let reply = fixture.call_ok("Health.ChecksInState", &state).await;
         let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
-        assert_eq!(reply.health_checks.is_some(), found);
+        assert_eq!(reply.health_checks.is_some(), has_rows);
         let reply = fixture.call_ok("Health.NodeChecks", &node).await;
         let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
-        assert_eq!(reply.health_checks.is_some(), found);
+        assert_eq!(reply.health_checks.is_some(), has_rows);
         let reply = fixture.call_ok("Catalog.NodeServiceList", &node).await;
         let reply = from_msgpack::<NodeServiceListReply<'_>>(&reply);
-        assert_eq!(reply.node_services.node.is_some(), found);
+        assert_eq!(reply.node_services.node.is_some(), has_rows);
         let reply = fixture.call_ok("Catalog.ListNodes", &datacenter).await;
         let reply = from_msgpack::<NodesReply<'_>>(&reply);
-        assert_eq!(reply.nodes.is_some(), found);
+        assert_eq!(reply.nodes.is_some(), has_rows);
         let reply = fixture.call_ok("Internal.NodeDump", &datacenter).await;
         let reply = from_msgpack::<NodeDumpReply<'_>>(&reply);
-        assert_eq!(reply.dump.is_some(), found);
+        assert_eq!(reply.dump.is_some(), has_rows);
         let reply = fixture.call_ok("Catalog.ListServices", &datacenter).await;
         let services = from_msgpack::<ServicesReply<'_>>(&reply).services;
-        assert_eq!(!services.unwrap().0.is_empty(), found);
+        assert_eq!(!services.unwrap().0.is_empty(), has_rows);
     }
 }
 
@@ -184,9 +184,6 @@ async fn list_services_filter_selects_matching_instances_and_their_tags() {
         assert_eq!(tags, expected, "{filter}");
     }
     let body = crate::methods::fixture::to_msgpack(&request("Nobody == x"));
-    let answered = fixture.call("Catalog.ListServices", &body).await;
-    assert!(
-        matches!(answered, Err(ServiceError::Method(_))),
-        "{answered:?}"
-    );
+    let result = fixture.call("Catalog.ListServices", &body).await;
+    assert!(matches!(result, Err(ServiceError::Method(_))), "{result:?}");
 }

@@ -65,7 +65,7 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
 
 async fn fixture_with_acl() -> Fixture {
     let mut fixture = Fixture::new().await;
-    let server = fixture.methods.api.server().unwrap();
+    let server = fixture.service.api.server().unwrap();
     server.raft.set_timestamp_rule(|_| true);
     for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
         call(&fixture, method, "", Value::Null).await.unwrap();
@@ -75,8 +75,8 @@ async fn fixture_with_acl() -> Fixture {
         coordinate: Coordinate::ORIGIN,
     };
     fixture.write(Operation::Coordinate(vec![location])).await;
-    fixture.methods.api = fixture
-        .methods
+    fixture.service.api = fixture
+        .service
         .api
         .with_authorizer(Arc::new(AllBut(String::new())));
     fixture
@@ -85,7 +85,7 @@ async fn fixture_with_acl() -> Fixture {
 #[tokio::test]
 async fn every_method_rejects_an_unknown_token() {
     let fixture = fixture_with_acl().await;
-    let applied = fixture.methods.api.reader().applied();
+    let applied = fixture.service.api.reader().applied();
     for (method, _) in METHODS {
         let response = call(&fixture, method, "", Value::Null).await;
         assert_eq!(
@@ -94,33 +94,36 @@ async fn every_method_rejects_an_unknown_token() {
             "{method}"
         );
     }
-    assert_eq!(fixture.methods.api.reader().applied(), applied);
+    assert_eq!(fixture.service.api.reader().applied(), applied);
 }
 
 #[tokio::test]
 async fn no_read_reveals_a_forbidden_name() {
     let fixture = fixture_with_acl().await;
     for (name, expected) in [("safe", 23), ("vault", 15)] {
-        let mut showing = 0;
+        let mut revealing_reads = 0;
         for (method, _) in METHODS
             .iter()
             .filter(|(method, _)| *method != "Catalog.Deregister")
         {
-            let shows = async |token| {
+            let reveals = async |token| {
                 let response = call(&fixture, method, token, Value::Null).await;
                 String::from_utf8_lossy(&response.unwrap_or_default()).contains(name)
             };
-            showing += usize::from(shows("other").await);
-            assert!(!shows(name).await, "{method} reveals {name}");
+            revealing_reads += usize::from(reveals("other").await);
+            assert!(!reveals(name).await, "{method} reveals {name}");
         }
-        assert!(showing >= expected, "{showing} reads show {name} at all");
+        assert!(
+            revealing_reads >= expected,
+            "{revealing_reads} reads show {name} at all"
+        );
     }
 }
 
 #[tokio::test]
 async fn no_write_changes_a_forbidden_entry() {
     let fixture = fixture_with_acl().await;
-    let applied = fixture.methods.api.reader().applied();
+    let applied = fixture.service.api.reader().applied();
     for (method, token, overrides) in [
         ("Catalog.Register", "safe", Value::Null),
         ("Catalog.Register", "vault", Value::Null),
@@ -159,10 +162,10 @@ async fn no_write_changes_a_forbidden_entry() {
             "{method} {overrides}"
         );
     }
-    assert_eq!(fixture.methods.api.reader().applied(), applied);
-    let own = json!({"SkipNodeUpdate": true});
+    assert_eq!(fixture.service.api.reader().applied(), applied);
+    let service_only = json!({"SkipNodeUpdate": true});
     assert!(
-        call(&fixture, "Catalog.Register", "safe", own)
+        call(&fixture, "Catalog.Register", "safe", service_only)
             .await
             .is_ok()
     );

@@ -16,13 +16,13 @@ pub(super) async fn call(
     method: &str,
     mut request: Value,
 ) -> Result<Value, String> {
-    request["Datacenter"] = fixture.methods.api.datacenter().as_str().into();
+    request["Datacenter"] = fixture.service.api.datacenter().as_str().into();
     let mut body = Vec::new();
     wire::json::write(&request, &mut Writer::old(&mut body));
-    let answer = fixture.call(method, &body).await;
-    answer
+    let response = fixture.call(method, &body).await;
+    response
         .map(|bytes| value(&bytes))
-        .map_err(|fault| fault.to_string())
+        .map_err(|error| error.to_string())
 }
 
 pub(super) fn value(bytes: &[u8]) -> Value {
@@ -32,8 +32,8 @@ pub(super) fn value(bytes: &[u8]) -> Value {
 /// Replaces every occurrence of one ID with another.
 fn replace_id(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    while let Some(at) = bytes.windows(36).position(|it| it == old.as_bytes()) {
-        bytes[at..at + 36].copy_from_slice(new.as_bytes());
+    while let Some(offset) = bytes.windows(36).position(|it| it == old.as_bytes()) {
+        bytes[offset..offset + 36].copy_from_slice(new.as_bytes());
     }
     bytes
 }
@@ -133,8 +133,8 @@ async fn with_query(token: &str) -> (Fixture, Value) {
 
 async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
     let (mut fixture, id) = with_query(token).await;
-    fixture.methods.api = fixture
-        .methods
+    fixture.service.api = fixture
+        .service
         .api
         .with_authorizer(Arc::new(ListAuthorizer(String::new())));
     (fixture, id)
@@ -152,7 +152,7 @@ async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
 #[tokio::test]
 async fn query_is_visible_to_readers_and_its_token_to_writers() {
     let (fixture, id) = with_query_and_acl("secret").await;
-    for (method, token_at, unread) in [
+    for (method, token_pointer, without_permission) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
         (
             "PreparedQuery.Get",
@@ -169,9 +169,9 @@ async fn query_is_visible_to_readers_and_its_token_to_writers() {
             let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
             call(&fixture, method, request)
                 .await
-                .map(|it| it.pointer(token_at).cloned())
+                .map(|it| it.pointer(token_pointer).cloned())
         };
-        assert_eq!(seen("none").await, unread, "{method}");
+        assert_eq!(seen("none").await, without_permission, "{method}");
         assert_eq!(
             seen("query:read").await,
             Ok(Some("<hidden>".into())),

@@ -64,7 +64,7 @@ async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
     body.push(0xdd);
     body.extend_from_slice(&count.to_be_bytes());
     body.resize(body.len() + 1_000_000, 0xc0);
-    let fault = Fixture::new().await.call("Catalog.Register", &body).await;
-    let text = fault.unwrap_err().to_string();
+    let result = Fixture::new().await.call("Catalog.Register", &body).await;
+    let text = result.unwrap_err().to_string();
     assert!(text.contains("Checks") && text.contains("4096"), "{text}");
 }

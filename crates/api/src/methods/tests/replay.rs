@@ -46,7 +46,7 @@ fn waking_write_position(call: &RecordedCall) -> u64 {
         (187, 101),
         (188, 102),
     ];
-    let write = writes.iter().find(|(made, _)| *made == index);
+    let write = writes.iter().find(|(write_index, _)| *write_index == index);
     write.map_or(0, |(_, position)| *position)
 }
 
@@ -59,44 +59,45 @@ async fn replayed_client_gets_the_recorded_responses() {
         for call in recorded_calls(file) {
             // Sequence numbers restart on each connection. Such a call follows the previous one, or
             // the write that produced its index.
-            let own = position.max(call.sequence);
+            let actual = position.max(call.sequence);
             position = if call.sequence < position {
-                own.max(waking_write_position(&call))
+                actual.max(waking_write_position(&call))
             } else {
-                own
+                actual
             };
             calls.push((position, call));
         }
     }
     calls.sort_by_key(|(position, _)| *position);
-    let (mut alike, mut differ) = (0, Vec::new());
+    let (mut matching, mut mismatches) = (0, Vec::new());
     for (position, call) in calls {
         let response = fixture.call(&call.method, &call.request).await;
         let (error, body) = match response {
             Ok(body) => (String::new(), body),
             Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => (text, vec![0x80]),
         };
-        let begins = |start: &&str| error.starts_with(*start) && call.error.starts_with(*start);
-        let same_error = error == call.error || PREFIX_ONLY_ERRORS.iter().any(begins);
-        let (mut own, mut recorded) = (normalize(&body), normalize(&call.response));
+        let both_start_with =
+            |start: &&str| error.starts_with(*start) && call.error.starts_with(*start);
+        let same_error = error == call.error || PREFIX_ONLY_ERRORS.iter().any(both_start_with);
+        let (mut actual, mut recorded) = (normalize(&body), normalize(&call.response));
         if call.method == "Catalog.ListServices" {
             // The tags of a service are a set, which Go writes in any order.
-            (own, recorded) = (own.sorted(), recorded.sorted());
+            (actual, recorded) = (actual.sorted(), recorded.sorted());
         }
-        if same_error && own == recorded {
-            alike += 1;
+        if same_error && actual == recorded {
+            matching += 1;
         } else {
-            let about = format!("{position} {}", call.method);
-            differ.push(format!(
-                "{about}: {error:?} {own:?}\nrecorded: {:?} {recorded:?}",
+            let label = format!("{position} {}", call.method);
+            mismatches.push(format!(
+                "{label}: {error:?} {actual:?}\nrecorded: {:?} {recorded:?}",
                 call.error
             ));
         }
     }
     assert!(
-        differ.is_empty(),
-        "{alike} alike, else\n{}",
-        differ.join("\n")
+        mismatches.is_empty(),
+        "{matching} alike, else\n{}",
+        mismatches.join("\n")
     );
-    assert_eq!(alike, 171);
+    assert_eq!(matching, 171);
 }

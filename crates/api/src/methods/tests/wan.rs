@@ -14,8 +14,8 @@ use super::tree::Tree;
 use crate::methods::fixture::{Fixture, recorded_calls};
 
 /// Registers the instances of a recorded response.
-async fn register_rows(fixture: &Fixture, answer: &Value) {
-    for row in answer["Nodes"]
+async fn register_rows(fixture: &Fixture, response: &Value) {
+    for row in response["Nodes"]
         .as_array()
         .into_iter()
         .flatten()
@@ -48,36 +48,39 @@ async fn wan_calls_match_the_recordings() {
         .await;
     // The recorded server also had the `consul` service, and different indexes.
     let is_compared = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
-    let mut alike = 0;
+    let mut matching = 0;
     for recorded in &calls {
-        let about = format!("{} {}", recorded.sequence, recorded.method);
+        let label = format!("{} {}", recorded.sequence, recorded.method);
         // Mirror what the recorded datacenter's agents did in the meantime.
         register_rows(&fixture, &value(&recorded.response)).await;
-        let answer = fixture
+        let response = fixture
             .call_as(false, &recorded.method, &recorded.request)
             .await;
-        match (&*recorded.method, answer.map_err(|fault| fault.to_string())) {
-            ("Internal.KeyringOperation", answer) => {
-                assert!(answer.unwrap_err().contains("verified certificate"));
+        match (
+            &*recorded.method,
+            response.map_err(|fault| fault.to_string()),
+        ) {
+            ("Internal.KeyringOperation", response) => {
+                assert!(response.unwrap_err().contains("verified certificate"));
             }
             ("Session.Apply", id) => assert_eq!(value(&id.unwrap()).as_str().unwrap().len(), 36),
             ("Status.Leader", leader) => assert_eq!(value(&leader.unwrap()), "127.0.0.81:27300"),
-            (_, Err(error)) => assert_eq!(error, recorded.error, "{about}"),
+            (_, Err(error)) => assert_eq!(error, recorded.error, "{label}"),
             (_, Ok(bytes)) => {
-                assert_eq!(recorded.error, "", "{about}");
-                let [own, expected] =
+                assert_eq!(recorded.error, "", "{label}");
+                let [actual, expected] =
                     [&bytes, &recorded.response].map(|it| Tree::parse(it).filtered(&is_compared));
                 assert!(
-                    own == expected,
-                    "{about}: {}\n{}",
+                    actual == expected,
+                    "{label}: {}\n{}",
                     value(&bytes),
                     value(&recorded.response)
                 );
-                alike += 1;
+                matching += 1;
             }
         }
     }
-    assert_eq!((alike, calls.len()), (19, 24));
+    assert_eq!((matching, calls.len()), (19, 24));
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +90,7 @@ async fn secondary_gets_empty_lists_and_its_queries_block() {
         recorded_calls("../wan/secondary.json"),
     );
     for recorded in &calls {
-        let answer = fixture
+        let response = fixture
             .call(&recorded.method, &recorded.request)
             .await
             .unwrap();
@@ -95,10 +98,10 @@ async fn secondary_gets_empty_lists_and_its_queries_block() {
             &*recorded.method,
             "FederationState.Apply" | "ConfigEntry.ListAll"
         ) {
-            assert_eq!(answer, recorded.response, "{}", recorded.method);
+            assert_eq!(response, recorded.response, "{}", recorded.method);
             continue;
         }
-        let (answer, expected) = (value(&answer), value(&recorded.response));
+        let (response, expected) = (value(&response), value(&recorded.response));
         let (list, _) = expected
             .as_object()
             .unwrap()
@@ -106,7 +109,7 @@ async fn secondary_gets_empty_lists_and_its_queries_block() {
             .find(|(_, it)| it.is_array())
             .unwrap();
         assert_eq!(
-            (&answer[list], &answer["Index"]),
+            (&response[list], &response["Index"]),
             (&json!([]), &json!(1)),
             "{}",
             recorded.method
@@ -114,8 +117,10 @@ async fn secondary_gets_empty_lists_and_its_queries_block() {
     }
     assert_eq!(calls.len(), 8);
     let start = clock::now();
-    let poll = json!({"AllowStale": true, "MinQueryIndex": 1});
-    call(&fixture, "FederationState.List", poll).await.unwrap();
+    let blocking_query = json!({"AllowStale": true, "MinQueryIndex": 1});
+    call(&fixture, "FederationState.List", blocking_query)
+        .await
+        .unwrap();
     assert!(clock::now() - start >= Duration::from_secs(300));
     let user_call = call(&fixture, "ACL.TokenList", json!({})).await;
     assert_eq!(user_call.unwrap_err(), "ACL support disabled");

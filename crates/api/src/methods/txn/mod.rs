@@ -79,7 +79,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
     }
 
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
-        let mut all = Vec::new();
+        let mut required = Vec::new();
         for step in self.steps.iter().flatten() {
             let permissions = match step {
                 Step::Key(operation) => vec![Resource::KEY.write(&operation.key)],
@@ -90,18 +90,18 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             };
             // A read verb needs only read permission on the same resources.
             let writes = step.verb().is_write();
-            all.extend(permissions.into_iter().map(|permission| Permission {
+            required.extend(permissions.into_iter().map(|permission| Permission {
                 writes,
                 ..permission
             }));
         }
-        all
+        required
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
         let mut meta = None;
         let outcome = match self.steps {
-            Err(refusal) => Err(refusal),
+            Err(rejected) => Err(rejected),
             Ok(steps) if WRITES => {
                 if let Some(response) = server
                     .call_leader(context, Self::METHOD, || self.request)
@@ -124,21 +124,26 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 server.reader.state().dry_run(steps)
             }
         };
-        let (found, failures) = match outcome {
-            Ok(TxnResults { found: Some(found) }) => (found, Vec::new()),
+        let (step_results, failures) = match outcome {
+            Ok(TxnResults {
+                found: Some(step_results),
+            }) => (step_results, Vec::new()),
             Ok(TxnResults { found: None }) => {
                 return Err(results_unavailable(WRITES, "another server has them"));
             }
             Err(TxnFailures(failures)) => (Vec::new(), failures),
         };
-        let (datacenter, bytes) = (server.config.datacenter.clone(), estimate_bytes(&found));
+        let (datacenter, bytes) = (
+            server.config.datacenter.clone(),
+            estimate_bytes(&step_results),
+        );
         // A few `get-tree` operations can repeat the whole store, so check before encoding
         // anything.
         if bytes > MAX_RESULTS_BYTES {
             let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
             return Err(results_unavailable(WRITES, &reason));
         }
-        let encode = move || encode_reply(&found, failures, meta, &datacenter);
+        let encode = move || encode_reply(&step_results, failures, meta, &datacenter);
         let limiter = server.unreplicated::<EncodeLimiter>();
         let encoded = limiter
             .run_sized(bytes.div_ceil(TYPICAL_ROW_BYTES), encode)
@@ -167,19 +172,19 @@ async fn commit(
             _ => TxnResults { found: None },
         })),
         // A rolled-back transaction is a normal reply with errors, not a failed call.
-        Err(MethodError::Rejected(store::StoreError::Transaction(refusal))) => Ok(Err(refusal)),
+        Err(MethodError::Rejected(store::StoreError::Transaction(rejected))) => Ok(Err(rejected)),
         Err(error) => Err(error),
     }
 }
 
 /// Returns the error for a transaction that succeeded, but whose results cannot be returned.
 pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
-    let done = if writes {
+    let outcome = if writes {
         "was applied"
     } else {
         "has succeeded"
     };
-    let text = format!("the transaction {done}, but its results cannot be returned: {reason}");
+    let text = format!("the transaction {outcome}, but its results cannot be returned: {reason}");
     // Use `Failed`, the variant that tells the caller that a write may have been applied.
     RemoteError::Failed(text).into()
 }
@@ -187,12 +192,12 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
 /// Estimates the size of `results`, and stops counting beyond [`MAX_RESULTS_BYTES`].
 fn estimate_bytes(results: &[StepResult]) -> usize {
     let mut bytes = 0;
-    let mut count = |more: usize| {
-        bytes += RESULT_OVERHEAD_BYTES + more;
+    let mut count = |payload_bytes: usize| {
+        bytes += RESULT_OVERHEAD_BYTES + payload_bytes;
         bytes <= MAX_RESULTS_BYTES
     };
     // `all` is used only to stop early; the result is the running total.
-    let _fits = results.iter().all(|found| match found {
+    let _fits = results.iter().all(|step_results| match step_results {
         StepResult::Key(key, row) => count(key.len() + row.value.value.len()),
         StepResult::Tree(prefix, entries) => {
             (entries.list(prefix)).all(|(key, row)| count(key.len() + row.value.value.len()))
@@ -206,12 +211,12 @@ fn estimate_bytes(results: &[StepResult]) -> usize {
 }
 
 fn encode_reply(
-    found: &[StepResult],
+    step_results: &[StepResult],
     failures: Vec<(usize, String)>,
     meta: Option<ReadMeta>,
     datacenter: &Datacenter,
 ) -> Encoded {
-    let results = found
+    let results = step_results
         .iter()
         .flat_map(|it| TxnResult::from_step_result(it, datacenter));
     let errors = failures.into_iter().map(|(position, reason)| TxnError {

@@ -152,7 +152,8 @@ impl TxnOperation<'_> {
     pub(super) fn validate(self) -> Result<Step, String> {
         // Reuse the catalog's validation: one request carries the entry to write, the other
         // identifies it.
-        let (mut register, mut name) = (RegisterRequest::default(), DeregisterRequest::default());
+        let (mut register, mut identity) =
+            (RegisterRequest::default(), DeregisterRequest::default());
         let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
             (Some(KeyOperation { verb, entry }), None, None, None) => {
                 let verb = verb
@@ -176,7 +177,7 @@ impl TxnOperation<'_> {
                     node,
                     service,
                 } = *operation;
-                name.service_id = id_or_name(&service.id, &service.service, "service")?;
+                identity.service_id = id_or_name(&service.id, &service.service, "service")?;
                 let index = service.modify_index;
                 // A service or check operation must leave the node itself unchanged.
                 (register.node, register.service, register.skip_node_update) =
@@ -185,7 +186,7 @@ impl TxnOperation<'_> {
             }
             (None, None, None, Some(operation)) => {
                 let CheckOperation { verb, check } = *operation;
-                name.check_id = id_or_name(&check.id, &check.name, "check")?;
+                identity.check_id = id_or_name(&check.id, &check.name, "check")?;
                 let (index, node) = (check.modify_index, check.node.clone());
                 (register.node, register.check, register.skip_node_update) =
                     (node, Some(check), true);
@@ -194,17 +195,20 @@ impl TxnOperation<'_> {
             _ => return Err("an operation must have one of KV, Node, Service and Check".to_owned()),
         };
         // The lock and tree verbs apply only to keys.
-        let Ok(known @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) =
+        let Ok(parsed_verb @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) =
             verb.parse()
         else {
             return Err(format!("unknown {kind} verb {verb:?}"));
         };
-        name.node.clone_from(&register.node);
+        identity.node.clone_from(&register.node);
         // A get or a delete needs only the entry's identity, so skip validating the rest.
-        let registration = known.sets_value().then(|| register.validate()).transpose();
+        let registration = parsed_verb
+            .sets_value()
+            .then(|| register.validate())
+            .transpose();
         Ok(Step::Catalog(Box::new(CatalogStep {
-            verb: known,
-            entry: name.validate().map_err(|it| it.to_string())?.1,
+            verb: parsed_verb,
+            entry: identity.validate().map_err(|it| it.to_string())?.1,
             index: Index(index),
             registration: registration.map_err(|it| it.to_string())?.map(|it| it.1),
         })))
@@ -213,21 +217,24 @@ impl TxnOperation<'_> {
 
 /// Returns the ID of a service or check, defaulting to its name. Without either, the operation
 /// would target the node.
-fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
-    let text = [id, name].into_iter().find(|text| !text.is_empty());
+fn id_or_name<'a>(id: &Text<'a>, identity: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
+    let text = [id, identity].into_iter().find(|text| !text.is_empty());
     text.cloned()
         .ok_or_else(|| format!("Must provide {kind} ID"))
 }
 
 impl<'a> TxnResult<'a> {
     /// Returns the rows of one step's result.
-    pub(super) fn from_step_result(found: &'a StepResult, datacenter: &'a Datacenter) -> Vec<Self> {
+    pub(super) fn from_step_result(
+        step_result: &'a StepResult,
+        datacenter: &'a Datacenter,
+    ) -> Vec<Self> {
         let key = |row| Self {
             key: Some(KeyRecord::new(row)),
             ..Self::default()
         };
-        match found {
-            StepResult::Key(name, row) => vec![key((&**name, row))],
+        match step_result {
+            StepResult::Key(identity, row) => vec![key((&**identity, row))],
             StepResult::Tree(prefix, entries) => entries.list(prefix).map(key).collect(),
             StepResult::Catalog(entry, node) => {
                 Vec::from_iter(Self::from_catalog(entry, node, datacenter))

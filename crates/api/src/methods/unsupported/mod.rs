@@ -29,11 +29,11 @@ const MAX_NAME_CHARS: usize = 128;
 const DISABLED_GROUPS: [&str; 1] = ["ConnectCA"];
 
 /// Returns the error for a method that is not in the table.
-pub(super) fn reject(method: &str, list: &[MethodEntry]) -> CallResult {
-    Err(fault(method, list))
+pub(super) fn reject(method: &str, table: &[MethodEntry]) -> CallResult {
+    Err(error_for(method, table))
 }
 
-fn fault(method: &str, list: &[MethodEntry]) -> ServiceError {
+fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
     let Some((group, name)) = method.rsplit_once('.') else {
         let text = format!(
             "rpc: service/method request ill-formed: {}",
@@ -51,10 +51,10 @@ fn fault(method: &str, list: &[MethodEntry]) -> ServiceError {
         (group, _) => {
             // Go's `net/rpc` words the error differently if the service exists but the method does
             // not.
-            let mut groups = list.iter().filter_map(|(name, _)| name.split('.').next());
+            let mut groups = table.iter().filter_map(|(name, _)| name.split('.').next());
             let known = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
-            let missing = if known { "method" } else { "service" };
-            let text = format!("rpc: can't find {missing} {}", sanitize(method));
+            let kind = if known { "method" } else { "service" };
+            let text = format!("rpc: can't find {kind} {}", sanitize(method));
             return ServiceError::BadRequest(text);
         }
     };
@@ -80,9 +80,9 @@ const SAVE: i64 = 0;
 const RESTORE: i64 = 1;
 
 /// Returns the error response to a snapshot request; snapshots are not implemented yet.
-pub(super) fn snapshot(methods: &RpcService, request: &[u8]) -> Vec<u8> {
+pub(super) fn snapshot(service: &RpcService, request: &[u8]) -> Vec<u8> {
     let error = match SnapshotRequest::read(&mut Reader::new(request)) {
-        Ok(request) => snapshot_error(methods, &request),
+        Ok(request) => snapshot_error(service, &request),
         Err(error) => error.to_string(),
     };
     encode(&SnapshotReply {
@@ -91,9 +91,9 @@ pub(super) fn snapshot(methods: &RpcService, request: &[u8]) -> Vec<u8> {
     })
 }
 
-fn snapshot_error(methods: &RpcService, request: &SnapshotRequest<'_>) -> String {
+fn snapshot_error(service: &RpcService, request: &SnapshotRequest<'_>) -> String {
     // As in Consul, the datacenter is checked before the operation.
-    if request.datacenter != methods.api.datacenter().as_str() {
+    if request.datacenter != service.api.datacenter().as_str() {
         return MethodError::NoPathToDatacenter.to_string();
     }
     match request.operation {

@@ -21,8 +21,8 @@ async fn unsupported_methods_fail_as_recorded() {
         "check_misc.json",
     ] {
         for call in recorded_calls(file).iter().filter(|call| !call.acl_enabled) {
-            let fault = fixture.call(&call.method, &call.request).await.unwrap_err();
-            assert_eq!(fault.to_string(), call.error);
+            let error = fixture.call(&call.method, &call.request).await.unwrap_err();
+            assert_eq!(error.to_string(), call.error);
             compared += 1;
         }
     }
@@ -51,7 +51,7 @@ fn unknown_methods_close_the_stream() {
         ),
     ] {
         assert_eq!(
-            fault(method, METHODS),
+            error_for(method, METHODS),
             ServiceError::BadRequest(text.to_owned()),
             "{method}"
         );
@@ -70,7 +70,7 @@ fn disabled_features_leave_the_stream_open() {
         ("ConnectCA.ConfigurationGet", connect),
     ] {
         assert_eq!(
-            fault(method, METHODS),
+            error_for(method, METHODS),
             ServiceError::Method(text.to_owned()),
             "{method}"
         );
@@ -80,7 +80,7 @@ fn disabled_features_leave_the_stream_open() {
 #[test]
 fn long_names_are_truncated_and_escaped() {
     let name = format!("a\n\u{7}.{}", "é".repeat(10_000));
-    let text = fault(&name, METHODS).to_string();
+    let text = error_for(&name, METHODS).to_string();
     let shown = "é".repeat(MAX_NAME_CHARS - 4);
     let expected = format!("rpc: can't find service a\\n\\u{{7}}.{shown}");
     assert_eq!(text, expected);
@@ -89,7 +89,7 @@ fn long_names_are_truncated_and_escaped() {
 proptest! {
     #[test]
     fn error_is_short_and_printable_for_any_name(name in "\\PC{0,40}\\.?.{0,400}") {
-        let text = fault(&name, METHODS).to_string();
+        let text = error_for(&name, METHODS).to_string();
         prop_assert!(!text.contains(char::is_control), "{text:?}");
         prop_assert!(text.chars().count() <= 64 + MAX_NAME_CHARS * 8);
     }
@@ -103,7 +103,7 @@ async fn snapshot_errors_match_the_recordings() {
         let recorded: SnapshotReply<'_> = from_msgpack(&response);
         // Skip the successful request, whose response is followed by an archive.
         if !recorded.error.is_empty() {
-            assert_eq!(snapshot(&fixture.methods, &request), response);
+            assert_eq!(snapshot(&fixture.service, &request), response);
             compared += 1;
         }
     }
@@ -113,24 +113,24 @@ async fn snapshot_errors_match_the_recordings() {
 #[tokio::test]
 async fn snapshot_save_and_restore_are_unavailable() {
     let fixture = Fixture::new().await;
-    let refusal = |datacenter: &'static str, operation| {
+    let error_message = |datacenter: &'static str, operation| {
         let request = to_msgpack(&SnapshotRequest {
             datacenter: datacenter.into(),
             operation,
             ..SnapshotRequest::default()
         });
-        let answer = snapshot(&fixture.methods, &request);
-        from_msgpack::<SnapshotReply<'_>>(&answer)
+        let response = snapshot(&fixture.service, &request);
+        from_msgpack::<SnapshotReply<'_>>(&response)
             .error
             .into_owned()
     };
     for operation in [SAVE, RESTORE] {
         let text = "snapshots are not available on this server";
-        assert_eq!(refusal("dc1", operation), text);
-        assert_eq!(refusal("dc2", operation), "No path to datacenter");
-        assert_eq!(refusal("", operation), "No path to datacenter");
+        assert_eq!(error_message("dc1", operation), text);
+        assert_eq!(error_message("dc2", operation), "No path to datacenter");
+        assert_eq!(error_message("", operation), "No path to datacenter");
     }
-    assert_eq!(refusal("dc1", 7), "unrecognized snapshot op '\\a'");
+    assert_eq!(error_message("dc1", 7), "unrecognized snapshot op '\\a'");
 }
 
 #[tokio::test]
@@ -142,8 +142,8 @@ async fn malformed_snapshot_request_gets_an_error_response() {
         &[0xff; 9],
         &[0xdf, 0xff, 0xff, 0xff, 0xff],
     ] {
-        let answer = snapshot(&fixture.methods, request);
-        let reply: SnapshotReply<'_> = from_msgpack(&answer);
+        let response = snapshot(&fixture.service, request);
+        let reply: SnapshotReply<'_> = from_msgpack(&response);
         assert!(reply.error.starts_with("codec.decoder: "), "{reply:?}");
     }
 }

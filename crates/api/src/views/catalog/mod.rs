@@ -138,10 +138,10 @@ impl ViewCatalog {
         };
         indexes.has_view = false;
         let state = self.writer.catalog();
-        let is_host = state
+        let has_instances = state
             .node(name)
             .is_some_and(|it| it.instances().count() > 0);
-        if !is_host {
+        if !has_instances {
             self.nodes.remove(name);
             let node = Deregistration::Node(name.clone());
             self.apply(vec![Operation::Deregister(node)])?;
@@ -225,9 +225,9 @@ impl ServiceDiff<'_> {
             let checks = entry.node_checks();
             let checks = checks.filter(|it| !self.has_newer_owner(current, &it.check.id, None));
             let checks: Vec<_> = checks.map(|it| it.check.clone()).collect();
-            for known in current.into_iter().flat_map(|it| it.node_checks()) {
-                if entry.check(&known.check.id).is_none() {
-                    let id = known.check.id.clone();
+            for cached in current.into_iter().flat_map(|it| it.node_checks()) {
+                if entry.check(&cached.check.id).is_none() {
+                    let id = cached.check.id.clone();
                     self.remove(Deregistration::Check(name.clone(), id));
                 }
             }
@@ -248,19 +248,19 @@ impl ServiceDiff<'_> {
 
     fn put_instance(&mut self, entry: &NodeEntry, instance: &Instance) {
         let current = self.before.node(&instance.node);
-        let known = current.and_then(|it| it.instance(&instance.service.id));
-        if let Some(known) = known {
-            let other = &known.service.name;
+        let cached = current.and_then(|it| it.instance(&instance.service.id));
+        if let Some(cached) = cached {
+            let other = &cached.service.name;
             // A newer update has already assigned this instance ID to another service.
             if other != self.name && self.views.index_of(other) > self.index {
                 return;
             }
             // Skip unchanged instances: most updates change only a few.
-            if other == self.name && known.is_same(instance) {
+            if other == self.name && cached.is_same(instance) {
                 return;
             }
             // A registration only adds checks, so remove those that have disappeared.
-            for check in &known.checks {
+            for check in &cached.checks {
                 if entry.check(&check.check.id).is_none() {
                     let id = check.check.id.clone();
                     self.remove(Deregistration::Check(instance.node.clone(), id));
@@ -287,26 +287,26 @@ impl ServiceDiff<'_> {
         owner: Option<&ServiceId>,
     ) -> bool {
         let Some(entry) = current else { return false };
-        let Some(known) = entry.check(id) else {
+        let Some(cached) = entry.check(id) else {
             return false;
         };
-        if known.check.service_id.as_ref() == owner {
+        if cached.check.service_id.as_ref() == owner {
             return false;
         }
-        let holder = match entry.owner_of(known) {
+        let owner_index = match entry.owner_of(cached) {
             Some(instance) => self.views.index_of(&instance.service.name),
             None => self.views.indexes_of(&entry.node.name).checks,
         };
-        holder > self.index
+        owner_index > self.index
     }
 
     /// Removes the instances missing from the update, and the nodes that no view needs afterwards.
     fn remove_missing(&mut self, update: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
         let mut removed: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in instances_of(self.before, self.name) {
-            let host = update.node(&instance.node);
-            let stays = host.and_then(|it| it.instance(&instance.service.id));
-            if stays.is_none_or(|it| it.service.name != *self.name) {
+            let updated_node = update.node(&instance.node);
+            let updated = updated_node.and_then(|it| it.instance(&instance.service.id));
+            if updated.is_none_or(|it| it.service.name != *self.name) {
                 let ids = removed.entry(&instance.node).or_default();
                 ids.insert(&instance.service.id);
             }
@@ -318,9 +318,9 @@ impl ServiceDiff<'_> {
                 .nodes
                 .get(node)
                 .is_some_and(|indexes| indexes.has_view);
-            let others = entry.is_some_and(|it| it.instances().count() > ids.len());
+            let has_other_instances = entry.is_some_and(|it| it.instances().count() > ids.len());
             // Removing the node removes its instances too.
-            if !has_view && !others && !rows.contains_key(node) {
+            if !has_view && !has_other_instances && !rows.contains_key(node) {
                 self.remove(Deregistration::Node(node.clone()));
                 continue;
             }

@@ -87,9 +87,9 @@ fn node(node: u8, address: u8) -> Node {
     }
 }
 
-fn service(name: u8, of: u8, port: u16) -> Service {
+fn service(name: u8, number: u8, port: u16) -> Service {
     Service {
-        id: id(of),
+        id: id(number),
         name: service_name(name),
         tags: [format!("t{port}").into()].into(),
         address: Address::None,
@@ -102,9 +102,9 @@ fn service(name: u8, of: u8, port: u16) -> Service {
     }
 }
 
-fn check(of: u8, owner: Option<u8>, status: Status) -> Check {
+fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
     Check {
-        id: check_id(of),
+        id: check_id(number),
         name: "check".into(),
         status,
         notes: "".into(),
@@ -121,21 +121,23 @@ fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
     let mut fragment = Fragment::default();
     let entry = state.service(name).into_iter();
     for instance in entry.flat_map(|it| it.instances()) {
-        let host = state.node(&instance.node).unwrap();
-        let stamps = RowIndexes::default();
-        fragment.put_node((*host.node).clone(), stamps).unwrap();
+        let node_entry = state.node(&instance.node).unwrap();
+        let indexes = RowIndexes::default();
+        fragment
+            .put_node((*node_entry.node).clone(), indexes)
+            .unwrap();
         let service = (*instance.service).clone();
         fragment
-            .put_instance(&instance.node, service, stamps)
+            .put_instance(&instance.node, service, indexes)
             .unwrap();
-        for check in host.node_checks().chain(&instance.checks) {
+        for check in node_entry.node_checks().chain(&instance.checks) {
             let owner = check.check.service_id.as_ref().map(|_| CheckOwner {
                 name: name.clone(),
                 tags: Vec::new(),
             });
             let check = check.check.clone();
             fragment
-                .put_check(&instance.node, check, owner, stamps)
+                .put_check(&instance.node, check, owner, indexes)
                 .unwrap();
         }
     }
@@ -143,7 +145,7 @@ fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
 }
 
 /// The servers, and a client agent with some views.
-struct World {
+struct TestCatalogs {
     servers: Writer,
     servers_reader: Reader,
     catalog: ViewCatalog,
@@ -153,7 +155,7 @@ struct World {
     in_flight: BTreeMap<ServiceName, (Catalog, Index)>,
 }
 
-impl World {
+impl TestCatalogs {
     fn new() -> Self {
         let (servers, servers_reader) = open_server();
         let (writer, reader) = open_client();
@@ -177,13 +179,13 @@ impl World {
 
     fn register(
         &mut self,
-        of: u8,
+        number: u8,
         address: Option<u8>,
         service: Option<Service>,
         check: Option<Check>,
     ) {
         self.apply_on_servers(Operation::Register(Box::new(Registration {
-            node: node(of, address.unwrap_or(1)),
+            node: node(number, address.unwrap_or(1)),
             skip_node_update: address.is_none(),
             service,
             checks: check.into_iter().collect(),
@@ -239,16 +241,16 @@ impl World {
             Step::Check(node, id, owner, status) => {
                 self.register(node, None, None, Some(check(id, owner, status)));
             }
-            Step::RemoveInstance(node, of) => {
+            Step::RemoveInstance(node, number) => {
                 self.apply_on_servers(Operation::Deregister(Deregistration::Service(
                     node_name(node),
-                    id(of),
+                    id(number),
                 )));
             }
-            Step::RemoveCheck(node, of) => {
+            Step::RemoveCheck(node, number) => {
                 self.apply_on_servers(Operation::Deregister(Deregistration::Check(
                     node_name(node),
-                    check_id(of),
+                    check_id(number),
                 )));
             }
             Step::RemoveNode(node) => {
@@ -335,7 +337,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
     fn merged_views_match_the_servers(steps in steps()) {
-        let mut world = World::new();
+        let mut world = TestCatalogs::new();
         for step in steps {
             world.step(step);
         }
@@ -353,7 +355,7 @@ proptest! {
 
 #[test]
 fn slot_survives_service_changes() {
-    let mut world = World::new();
+    let mut world = TestCatalogs::new();
     world.step(Step::Instance(0, 0, 0, 80));
     let name = service_name(0);
     world.fetch(&name);
@@ -373,7 +375,7 @@ fn slot_survives_service_changes() {
 
 #[test]
 fn older_update_does_not_overwrite_a_node() {
-    let mut world = World::new();
+    let mut world = TestCatalogs::new();
     world.step(Step::Instance(0, 0, 0, 80));
     world.step(Step::Instance(0, 1, 1, 80));
     let (first, second) = (service_name(0), service_name(1));

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Counts heartbeats, full reads and contact reports during the next minute.
-async fn count_a_minute(world: &World) -> [usize; 3] {
+async fn count_a_minute(world: &TestViews) -> [usize; 3] {
     let servers = &world.servers;
     let take = || {
         [&servers.heartbeats, &servers.watches, &world.contacts]
@@ -18,7 +18,7 @@ async fn count_a_minute(world: &World) -> [usize; 3] {
 
 #[tokio::test(start_paused = true)]
 async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("consul", Some(8300));
     assert_eq!(count_a_minute(&world).await, [0, 0, 30]);
     world.servers.set("consul", Some(8301));
@@ -33,7 +33,7 @@ async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
     for has_view in [true, false] {
-        let world = World::new(Config::default());
+        let world = TestViews::new(Config::default());
         world.servers.set("consul", Some(8300));
         world.servers.set("web", Some(80));
         advance(SECOND * 5).await;
@@ -49,7 +49,7 @@ async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn servers_without_heartbeats_are_read_every_interval() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.is_consul.store(true, Ordering::Relaxed);
     let counts = count_a_minute(&world).await;
     assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
@@ -57,7 +57,7 @@ async fn servers_without_heartbeats_are_read_every_interval() {
 
 #[tokio::test(start_paused = true)]
 async fn blocking_queries_follow_the_heartbeat_to_another_server() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("consul", Some(8300));
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();

@@ -161,15 +161,15 @@ fn state_of(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog {
     };
     let mut fragment = Fragment::default();
     let node = node();
-    let at = node.name.clone();
+    let node_name = node.name.clone();
     fragment.put_node(node, RowIndexes::default()).unwrap();
     fragment
-        .put_instance(&at, service, RowIndexes::default())
+        .put_instance(&node_name, service, RowIndexes::default())
         .unwrap();
     fragment.finish(Index(1))
 }
 
-struct World {
+struct TestViews {
     servers: Arc<FakeServers>,
     views: Views,
     reader: Reader,
@@ -178,14 +178,14 @@ struct World {
     _tasks: Tasks,
 }
 
-impl World {
+impl TestViews {
     fn new(config: Config) -> Self {
         let servers = Arc::new(FakeServers::default());
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = open_client();
         let contacts = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&contacts);
-        let start = Dependencies {
+        let dependencies = Dependencies {
             writer,
             reader: reader.clone(),
             source: Arc::clone(&servers) as Arc<dyn ViewSource>,
@@ -193,7 +193,7 @@ impl World {
                 count.fetch_add(1, Ordering::Relaxed);
             }),
         };
-        let views = Views::start(config, start, &metrics, &tasks);
+        let views = Views::start(config, dependencies, &metrics, &tasks);
         Self {
             servers,
             views,
@@ -242,9 +242,9 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_requests_share_one_fetch_and_later_ones_need_none() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
-    let requests = (0..100).map(|_| -> Boxed<'_> { Box::pin(world.fetch("web")) });
+    let requests = (0..100).map(|_| -> BoxedFetch<'_> { Box::pin(world.fetch("web")) });
     for result in join_requests(requests.collect()).await {
         assert_eq!(result, Ok(Presence::Present));
     }
@@ -253,10 +253,11 @@ async fn concurrent_requests_share_one_fetch_and_later_ones_need_none() {
     assert_eq!(world.reads(), 1);
 }
 
-type Boxed<'a> = std::pin::Pin<Box<dyn Future<Output = Result<Presence, ViewError>> + Send + 'a>>;
+type BoxedFetch<'a> =
+    std::pin::Pin<Box<dyn Future<Output = Result<Presence, ViewError>> + Send + 'a>>;
 
 /// Polls all requests concurrently.
-async fn join_requests(mut requests: Vec<Boxed<'_>>) -> Vec<Result<Presence, ViewError>> {
+async fn join_requests(mut requests: Vec<BoxedFetch<'_>>) -> Vec<Result<Presence, ViewError>> {
     let mut results = Vec::new();
     std::future::poll_fn(|context| {
         requests.retain_mut(|it| match it.as_mut().poll(context) {
@@ -278,7 +279,7 @@ async fn join_requests(mut requests: Vec<Boxed<'_>>) -> Vec<Result<Presence, Vie
 
 #[tokio::test(start_paused = true)]
 async fn views_track_changes_and_removals() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     world.servers.set("web", Some(81));
@@ -297,7 +298,7 @@ async fn views_track_changes_and_removals() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_name_is_cached_for_one_second() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     for _ in 0..10 {
         assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
     }
@@ -309,7 +310,7 @@ async fn missing_name_is_cached_for_one_second() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_and_address_owners_are_views_too() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     let (n1, n2) = ("n1".parse().unwrap(), "n2".parse().unwrap());
     assert_eq!(
         world.views.fetch(ViewKey::Node(n1)).await,
@@ -333,7 +334,7 @@ async fn nodes_and_address_owners_are_views_too() {
 
 #[tokio::test(start_paused = true)]
 async fn unused_view_is_evicted_and_used_one_stays() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("used", Some(80));
     world.servers.set("unused", Some(80));
     world.fetch("used").await.unwrap();
@@ -348,7 +349,7 @@ async fn unused_view_is_evicted_and_used_one_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn views_survive_an_outage_but_new_names_fail() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     world.servers.down.store(true, Ordering::Relaxed);
@@ -371,7 +372,7 @@ async fn views_survive_an_outage_but_new_names_fail() {
 
 #[tokio::test(start_paused = true)]
 async fn flood_of_missing_names_evicts_nothing() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     let (mut missing, mut rejected) = (0, 0);
@@ -379,7 +380,7 @@ async fn flood_of_missing_names_evicts_nothing() {
         let names: Vec<_> = (0..100).map(|it| format!("x{batch}-{it}")).collect();
         let requests = names
             .iter()
-            .map(|name| -> Boxed<'_> { Box::pin(world.fetch(name)) });
+            .map(|name| -> BoxedFetch<'_> { Box::pin(world.fetch(name)) });
         for result in join_requests(requests.collect()).await {
             match result {
                 Ok(Presence::Missing) => missing += 1,
@@ -402,7 +403,7 @@ async fn least_recently_used_views_are_evicted_at_the_limit() {
         max_views: 8,
         ..Config::default()
     };
-    let world = World::new(config);
+    let world = TestViews::new(config);
     for number in 0..100 {
         world.servers.set(&format!("s{number}"), Some(80));
     }
@@ -418,7 +419,7 @@ async fn least_recently_used_views_are_evicted_at_the_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn fresh_read_starts_after_its_request() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
     let early = world.views.fetch_fresh(service("web"));
     let late = async {
@@ -437,7 +438,7 @@ async fn fresh_read_starts_after_its_request() {
 
 #[tokio::test(start_paused = true)]
 async fn index_reset_is_eventually_accepted() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     for port in 80..100 {
         world.servers.set("web", Some(port));
     }
@@ -453,7 +454,7 @@ async fn index_reset_is_eventually_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn older_data_from_leaderless_servers_is_never_accepted() {
-    let world = World::new(Config::default());
+    let world = TestViews::new(Config::default());
     for port in 80..100 {
         world.servers.set("web", Some(port));
     }

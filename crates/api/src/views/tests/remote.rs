@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn watched_name_stays_missing_without_further_fetches() {
-    let world = World::new(Config::remote());
+    let world = TestViews::new(Config::remote());
     world.servers.set("other", Some(80));
     let is_absent = || world.views.absent().contains(&service("web"));
     assert_eq!(
@@ -32,12 +32,12 @@ async fn watched_name_stays_missing_without_further_fetches() {
 #[tokio::test(start_paused = true)]
 async fn oldest_views_are_evicted_at_the_memory_limit() {
     let names = ["a", "b", "c", "d"];
-    let measured = World::new(Config::remote());
+    let measured = TestViews::new(Config::remote());
     for name in &names[..2] {
         measured.servers.set(name, Some(80));
         measured.fetch(name).await.unwrap();
     }
-    let world = World::new(Config {
+    let world = TestViews::new(Config {
         max_bytes: measured.reader.catalog().bytes(),
         ..Config::remote()
     });

@@ -66,7 +66,10 @@ impl DeregisterRequest<'_> {
 fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     let tagged = row.tagged_addresses.iter().flat_map(|all| &all.0);
     // Check the ports here, because `into_model` turns an invalid one into 0.
-    for port in [row.port].into_iter().chain(tagged.map(|(_, at)| at.port)) {
+    for port in [row.port]
+        .into_iter()
+        .chain(tagged.map(|(_, address)| address.port))
+    {
         u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
     }
     if row.service.is_empty() && !row.id.is_empty() {
@@ -76,8 +79,8 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
         return Err(RegisterError::ServiceAddress);
     }
     // Go clients send zeros for weights that were not set.
-    if let Some(given) = row.weights.as_ref().filter(|it| !is_zero(*it)) {
-        Weights::validated(given.passing, given.warning)?;
+    if let Some(weights) = row.weights.as_ref().filter(|it| !is_zero(*it)) {
+        Weights::validated(weights.passing, weights.warning)?;
     }
     Ok(row.into_model()?)
 }
@@ -99,7 +102,7 @@ fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, Re
     check.check_type = match (check.check_type, &check.definition) {
         (CheckType::Unknown, Some(it)) if !it.http.is_empty() => CheckType::Http,
         (CheckType::Unknown, Some(it)) if !it.tcp.is_empty() => CheckType::Tcp,
-        (named, _) => named,
+        (explicit, _) => explicit,
     };
     Ok(check)
 }

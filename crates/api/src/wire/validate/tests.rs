@@ -3,7 +3,7 @@
 use super::*;
 use crate::wire::{self, HealthCheckDefinition};
 
-fn draft() -> RegisterRequest<'static> {
+fn base_request() -> RegisterRequest<'static> {
     RegisterRequest {
         node: "n1".into(),
         address: "10.0.0.1".into(),
@@ -11,23 +11,23 @@ fn draft() -> RegisterRequest<'static> {
     }
 }
 
-fn validated(draft: RegisterRequest<'_>) -> Registration {
-    draft.validate().unwrap().1
+fn validated(request: RegisterRequest<'_>) -> Registration {
+    request.validate().unwrap().1
 }
 
-fn service(draft: NodeService<'_>) -> Result<Service, RegisterError> {
+fn service(request: NodeService<'_>) -> Result<Service, RegisterError> {
     let registration = RegisterRequest {
-        service: Some(draft),
-        ..self::draft()
+        service: Some(request),
+        ..self::base_request()
     };
     let (_, registration) = registration.validate()?;
     Ok(registration.service.unwrap())
 }
 
-fn check(draft: HealthCheck<'_>) -> Result<Check, RegisterError> {
+fn check(request: HealthCheck<'_>) -> Result<Check, RegisterError> {
     let registration = RegisterRequest {
-        checks: Some(vec![draft]),
-        ..self::draft()
+        checks: Some(vec![request]),
+        ..self::base_request()
     };
     let (_, mut registration) = registration.validate()?;
     Ok(registration.checks.remove(0))
@@ -45,13 +45,13 @@ fn empty_datacenter_and_id_are_unset() {
     let empty = RegisterRequest {
         datacenter: "".into(),
         id: "".into(),
-        ..draft()
+        ..base_request()
     };
     let (datacenter, registration) = empty.validate().unwrap();
     assert_eq!((datacenter, registration.node.id), (None, None));
     let named = RegisterRequest {
         datacenter: "dc2".into(),
-        ..draft()
+        ..base_request()
     };
     let (datacenter, _) = named.validate().unwrap();
     assert_eq!(datacenter, Some("dc2".parse().unwrap()));
@@ -61,7 +61,7 @@ fn empty_datacenter_and_id_are_unset() {
 fn invalid_datacenter_name_is_no_path_to_datacenter() {
     let invalid = RegisterRequest {
         datacenter: "no such name".into(),
-        ..draft()
+        ..base_request()
     };
     let error = invalid.validate().unwrap_err();
     assert_eq!(error, RegisterError::NoPathToDatacenter);
@@ -71,7 +71,7 @@ fn invalid_datacenter_name_is_no_path_to_datacenter() {
 fn skip_node_update_needs_no_address() {
     let no_address = RegisterRequest {
         address: "".into(),
-        ..draft()
+        ..base_request()
     };
     let error = no_address.clone().validate().unwrap_err();
     assert_eq!(error, RegisterError::NoAddress);
@@ -86,11 +86,11 @@ fn skip_node_update_needs_no_address() {
 #[test]
 fn service_id_defaults_to_its_name() {
     assert_eq!(service(named("web")).unwrap().id.as_str(), "web");
-    let own = NodeService {
+    let with_id = NodeService {
         id: "web-1".into(),
         ..named("web")
     };
-    assert_eq!(service(own).unwrap().id.as_str(), "web-1");
+    assert_eq!(service(with_id).unwrap().id.as_str(), "web-1");
     let nameless = NodeService {
         id: "web-1".into(),
         ..NodeService::default()
@@ -101,7 +101,7 @@ fn service_id_defaults_to_its_name() {
 
 #[test]
 fn weights_default_to_one_and_invalid_ones_are_rejected() {
-    let weigh = |weights: Option<(i64, i64)>| {
+    let validate_weights = |weights: Option<(i64, i64)>| {
         let weights = weights.map(|(passing, warning)| wire::Weights { passing, warning });
         service(NodeService {
             weights,
@@ -110,13 +110,13 @@ fn weights_default_to_one_and_invalid_ones_are_rejected() {
         .map(|service| service.weights)
     };
     for unset in [None, Some((0, 0))] {
-        assert_eq!(weigh(unset).unwrap(), Weights::default());
+        assert_eq!(validate_weights(unset).unwrap(), Weights::default());
     }
     let (passing, warning) = (10, 0);
     let expected = Weights { passing, warning };
-    assert_eq!(weigh(Some((10, 0))).unwrap(), expected);
+    assert_eq!(validate_weights(Some((10, 0))).unwrap(), expected);
     for invalid in [(0, 1), (-1, 1), (1, -1), (65_536, 1), (1, 65_536)] {
-        let error = weigh(Some(invalid)).unwrap_err();
+        let error = validate_weights(Some(invalid)).unwrap_err();
         assert!(matches!(error, RegisterError::Weights(_)), "{invalid:?}");
     }
 }
@@ -134,26 +134,26 @@ fn unspecified_service_address_is_rejected() {
 
 #[test]
 fn check_defaults_to_critical_and_must_match_its_node() {
-    let draft = HealthCheck {
+    let request = HealthCheck {
         name: "c".into(),
         node: "N1".into(),
         ..HealthCheck::default()
     };
-    let result = check(draft.clone()).unwrap();
+    let result = check(request.clone()).unwrap();
     assert_eq!((result.id.as_str(), result.status), ("c", Status::Critical));
     let warning = HealthCheck {
         status: "warning".into(),
-        ..draft.clone()
+        ..request.clone()
     };
     assert_eq!(check(warning).unwrap().status, Status::Warning);
     let unknown = HealthCheck {
         status: "Passing".into(),
-        ..draft.clone()
+        ..request.clone()
     };
     assert!(matches!(check(unknown), Err(RegisterError::Status(_))));
     let other = HealthCheck {
         node: "n2".into(),
-        ..draft
+        ..request
     };
     let text = check(other).unwrap_err().to_string();
     assert_eq!(text, "check node \"n2\" does not match node \"n1\"");
@@ -190,13 +190,13 @@ fn explicit_check_type_overrides_the_definition() {
 
 #[test]
 fn deregistration_prefers_service_then_check_then_node() {
-    let draft = |service: &'static str, check: &'static str| DeregisterRequest {
+    let request = |service: &'static str, check: &'static str| DeregisterRequest {
         node: "n1".into(),
         service_id: service.into(),
         check_id: check.into(),
         ..DeregisterRequest::default()
     };
-    let removed = |service, check| draft(service, check).validate().unwrap().1;
+    let removed = |service, check| request(service, check).validate().unwrap().1;
     assert!(matches!(removed("s", "c"), Deregistration::Service(..)));
     assert!(matches!(removed("", "c"), Deregistration::Check(..)));
     assert!(matches!(removed("", ""), Deregistration::Node(_)));

@@ -137,9 +137,9 @@ impl Tls {
     /// datacenter.
     #[must_use]
     pub fn for_datacenter(&self, datacenter: &Datacenter) -> Self {
-        let own = self.server_name.to_str();
+        let local_name = self.server_name.to_str();
         // The name has the form `server.<datacenter>.<domain>`, and the domain may contain dots.
-        let domain = own.splitn(3, '.').nth(2).unwrap_or_default();
+        let domain = local_name.splitn(3, '.').nth(2).unwrap_or_default();
         // If that is not a valid DNS name, only a certificate of the local datacenter is accepted.
         let name = ServerName::try_from(format!("server.{datacenter}.{domain}"));
         Self {
@@ -164,7 +164,7 @@ impl Tls {
         acceptor
             .accept(connection)
             .await
-            .map_err(|e| explain_handshake_error(&e))
+            .map_err(|error| explain_handshake_error(&error))
     }
 
     /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are

@@ -98,15 +98,15 @@ fn load_error(config: &TlsConfig) -> String {
 /// Performs a handshake and sends a byte each way. Returns the server's and the client's result.
 async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String>; 2] {
     let (server, client) = (load(server), load(client));
-    let (near, far) = tokio::io::duplex(65_536);
+    let (server_io, client_io) = tokio::io::duplex(65_536);
     let serve = async {
-        let mut stream = server.accept(near).await?;
+        let mut stream = server.accept(server_io).await?;
         let byte = stream.read_u8().await?;
         stream.write_u8(byte).await?;
         stream.flush().await
     };
     let request = async {
-        let mut stream = client.connect(far).await?;
+        let mut stream = client.connect(client_io).await?;
         stream.write_u8(4).await?;
         stream.flush().await?;
         assert_eq!(stream.read_u8().await?, 4);
@@ -128,9 +128,9 @@ async fn without_verification_any_peer_is_accepted() {
 
 #[tokio::test]
 async fn verify_outgoing_checks_ca_but_not_name() {
-    let (own, other_ca) = (Authority::new("own"), Authority::new("foreign"));
-    let server = own.sign("10.0.0.1");
-    assert_eq!(handshake(&server, &own.trusting_client()).await, BOTH_OK);
+    let (own_ca, other_ca) = (Authority::new("own"), Authority::new("foreign"));
+    let server = own_ca.sign("10.0.0.1");
+    assert_eq!(handshake(&server, &own_ca.trusting_client()).await, BOTH_OK);
     let [_, client] = handshake(&server, &other_ca.trusting_client()).await;
     let expected = "certificate is signed by an authority that is not trusted here";
     assert_eq!(client.unwrap_err(), expected);
@@ -155,13 +155,13 @@ async fn verify_server_hostname_checks_name() {
 
 #[tokio::test]
 async fn verify_incoming_requires_client_certificate_from_ca() {
-    let (own, other_ca) = (Authority::new("own"), Authority::new("foreign"));
+    let (own_ca, other_ca) = (Authority::new("own"), Authority::new("foreign"));
     let server = TlsConfig {
-        ca_file: Some(own.file()),
+        ca_file: Some(own_ca.file()),
         verify_incoming: true,
-        ..own.sign(NAME)
+        ..own_ca.sign(NAME)
     };
-    assert_eq!(handshake(&server, &own.sign("client")).await, BOTH_OK);
+    assert_eq!(handshake(&server, &own_ca.sign("client")).await, BOTH_OK);
     let [server_result, client] = handshake(&server, &TlsConfig::default()).await;
     assert!(server_result.unwrap_err().contains("no certificates"));
     assert!(client.is_err());
@@ -183,8 +183,9 @@ async fn client_is_verified_only_with_verify_incoming() {
     let client = authority.sign("client");
     for (server, expected) in [(open, false), (strict, true)] {
         let (server, client) = (load(&server), load(&client));
-        let (near, far) = tokio::io::duplex(65_536);
-        let (accepted, connected) = tokio::join!(server.accept(near), client.connect(far));
+        let (server_io, client_io) = tokio::io::duplex(65_536);
+        let (accepted, connected) =
+            tokio::join!(server.accept(server_io), client.connect(client_io));
         connected.unwrap();
         assert_eq!(Tls::is_verified(&accepted.unwrap()), expected);
     }
@@ -231,17 +232,20 @@ async fn all_files_in_ca_path_are_trusted() {
 
 #[tokio::test]
 async fn accept_fails_without_certificate() {
-    let (near, _far) = tokio::io::duplex(1_024);
-    let error = load(&TlsConfig::default()).accept(near).await.unwrap_err();
+    let (server_io, _far) = tokio::io::duplex(1_024);
+    let error = load(&TlsConfig::default())
+        .accept(server_io)
+        .await
+        .unwrap_err();
     assert_eq!(error.to_string(), "no certificate is configured");
 }
 
 #[tokio::test]
 async fn non_tls_client_is_rejected() {
     let authority = Authority::new("a");
-    let (near, mut far) = tokio::io::duplex(1_024);
-    far.write_all(&[4, 0, 1, 0, 1, 0, 0]).await.unwrap();
-    assert!(load(&authority.sign("x")).accept(near).await.is_err());
+    let (server_io, mut client_io) = tokio::io::duplex(1_024);
+    client_io.write_all(&[4, 0, 1, 0, 1, 0, 0]).await.unwrap();
+    assert!(load(&authority.sign("x")).accept(server_io).await.is_err());
 }
 
 #[test]

@@ -151,9 +151,9 @@ impl<'v> Candidates<'v> {
             return None;
         }
         let instance = instances.get(0)?;
-        let fits =
+        let qualifies =
             kind.is_produced_by(instance) && !(context.settings.only_passing && instance.warning);
-        fits.then_some(&**instance)
+        qualifies.then_some(&**instance)
     }
 
     /// Returns the instance at a position that [`Selection`] yielded.
@@ -283,7 +283,7 @@ pub(crate) fn resolve<R>(
         Err((NoMatch::Missing, on_match)) if labels > 1 => {
             resolve_prefixed(context, state, name, labels, on_match)
         }
-        Err((absence, _)) => Err(absence),
+        Err((no_match, _)) => Err(no_match),
     }
 }
 
@@ -386,7 +386,7 @@ fn resolve_prefixed<R>(
         None => NoMatch::EmptyNonTerminal,
     });
     Err(match service {
-        Ok(absence) => absence,
+        Ok(no_match) => no_match,
         Err((NoMatch::TooExpensive, _)) => NoMatch::TooExpensive,
         Err(_) => NoMatch::Missing,
     })
@@ -429,12 +429,12 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         .and_then(|(guard, ttl)| Some((guard.as_deref()?, *ttl)))
     else {
         let is_tag = labels.len() == 1 && is_tag_label(state, form.service);
-        let absence = if is_tag {
+        let no_match = if is_tag {
             NoMatch::EmptyNonTerminal
         } else {
             NoMatch::Missing
         };
-        return Err((absence, on_match));
+        return Err((no_match, on_match));
     };
     let candidates = match match_tags(
         context,

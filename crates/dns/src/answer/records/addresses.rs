@@ -42,7 +42,7 @@ pub(crate) fn write_service_addresses(
     destination: RecordTarget<'_>,
     found: &ServiceMatch<'_>,
 ) -> AddressOutcome {
-    let pool = found.candidates;
+    let candidates = found.candidates;
     let kind = match context.qtype {
         rtype::A => Some(RecordKind::V4),
         rtype::AAAA => Some(RecordKind::V6),
@@ -51,7 +51,7 @@ pub(crate) fn write_service_addresses(
     };
     if let Some(kind) = kind {
         // Fast path: a single instance needs no shuffling.
-        if let Some(instance) = pool.single(context, kind) {
+        if let Some(instance) = candidates.single(context, kind) {
             let selection = std::iter::once((0, instance));
             let (_, limit) = write_addresses(context, message, destination, kind, selection);
             let truncated = limit.is_some();
@@ -59,7 +59,7 @@ pub(crate) fn write_service_addresses(
         }
         // An upper bound on the records that fit, from which the selection chooses its algorithm.
         let capacity = message.remaining() / MIN_ADDRESS_RECORD_BYTES;
-        let selection = pool.select(context, state, kind, capacity);
+        let selection = candidates.select(context, state, kind, capacity);
         if selection.has_remaining() {
             let (answered, limit) = write_addresses(context, message, destination, kind, selection);
             // Addresses missing from the additional section do not make the answer partial.
@@ -80,11 +80,14 @@ pub(crate) fn write_service_addresses(
         }
     }
     // The name has records of another type, which rules out a CNAME.
-    if pool.count(context, state, RecordKind::Any) > 0 {
+    if candidates.count(context, state, RecordKind::Any) > 0 {
         return AddressOutcome::Done { truncated: false };
     }
     // A name can have only one CNAME, so pick one of the host names at random.
-    let Some((_, instance)) = pool.select(context, state, RecordKind::Host, 1).next() else {
+    let Some((_, instance)) = candidates
+        .select(context, state, RecordKind::Host, 1)
+        .next()
+    else {
         return AddressOutcome::Done { truncated: false };
     };
     match instance.host() {

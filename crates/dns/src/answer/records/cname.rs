@@ -68,7 +68,7 @@ pub(crate) fn follow(
             max_answers: context.max_answers.saturating_add(depth + 1),
             ..*context
         };
-        let written = message.offset;
+        let start_offset = message.offset;
         match resolve(&context, state, message, destination, &name, zone) {
             None => break,
             Some((AddressOutcome::Alias(next), _)) => span = next,
@@ -79,7 +79,7 @@ pub(crate) fn follow(
                 keyword,
             )) => {
                 truncated = is_truncated;
-                if message.offset > written {
+                if message.offset > start_offset {
                     pending = None;
                 } else if !is_truncated && matches!(context.qtype, rtype::A | rtype::AAAA) {
                     // Stub resolvers query both address families, so NODATA must stay on the fast
@@ -117,7 +117,7 @@ fn resolve(
 ) -> Option<(AddressOutcome, usize)> {
     let settings = context.settings;
     let zone_label = name.label_count() - zone.label_count;
-    let (subject, span) = QueryName::parse(name, zone_label, settings);
+    let (query_name, span) = QueryName::parse(name, zone_label, settings);
     // In a remote datacenter's catalog, a name without a datacenter label still means the local
     // one.
     let is_answered_here = match span {
@@ -125,7 +125,7 @@ fn resolve(
         Named::Unspecified => !settings.is_remote,
         Named::Remote => false,
     };
-    match subject {
+    match query_name {
         // An `addr` name carries its own answer, whatever its datacenter.
         QueryName::Address(ip) => {
             let truncated = matches_qtype(context.qtype, ip)

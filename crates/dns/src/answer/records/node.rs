@@ -19,17 +19,17 @@ pub(crate) fn answer(
     name: &Name,
     labels: usize,
 ) -> Outcome {
-    let deny = |message: &mut Message<'_>, rcode| {
+    let negative = |message: &mut Message<'_>, rcode| {
         zone::write_negative(message, rcode, NameParts::question_suffix(name, labels))
     };
     let guard = match state.node_by_labels(name.wire(0, labels)) {
         Ok(guard) => guard,
         // RFC 8020: the parent of existing names exists.
-        Err(true) => return deny(message, Rcode::NoError),
-        Err(false) => return deny(message, Rcode::NxDomain),
+        Err(true) => return negative(message, Rcode::NoError),
+        Err(false) => return negative(message, Rcode::NxDomain),
     };
     let Some(node) = guard.as_deref() else {
-        return deny(message, Rcode::NxDomain);
+        return negative(message, Rcode::NxDomain);
     };
     let destination = RecordTarget {
         section: Section::Answer,

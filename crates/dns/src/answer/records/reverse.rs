@@ -44,9 +44,9 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     }
     // In a `reverse_zones` zone, the parents of the catalog's addresses must continue to exist. A
     // recursor would deny those in private ranges (RFC 6303).
-    let is_own_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
+    let is_local_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
     // DS and DNSKEY records can only come from the recursors.
-    !is_own_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
+    !is_local_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
 }
 
 /// Answers a reverse lookup, with `zone` as the owner of the SOA. Returns `None` to forward the

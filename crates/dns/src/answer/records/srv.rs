@@ -118,10 +118,10 @@ impl SrvWriter<'_, '_> {
         if self.message.answer_count() >= self.context.max_answers {
             return ControlFlow::Break(());
         }
-        let own = self
+        let by_address = self
             .target_parent
-            .and_then(|below| target_below(below, instance));
-        let (target, addresses) = own.unwrap_or_else(|| target(self.message, instance));
+            .and_then(|parent| target_below(parent, instance));
+        let (target, addresses) = by_address.unwrap_or_else(|| target(self.message, instance));
         let written = match target {
             Some(target) => {
                 self.message
@@ -151,14 +151,14 @@ fn target<'v>(
     message: &Message<'_>,
     instance: &'v InstanceView,
 ) -> (Option<UncompressedName<'v>>, [Option<IpAddr>; 2]) {
-    let own = |ip: IpAddr| (Some(UncompressedName::Address(ip)), [Some(ip), None]);
+    let by_address = |ip: IpAddr| (Some(UncompressedName::Address(ip)), [Some(ip), None]);
     let node = |node: &'v NodeView| {
         let name = node.labels.as_deref().map(UncompressedName::Node);
         (name, [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)])
     };
     match &instance.target {
-        Target::V4(ip) => own((*ip).into()),
-        Target::V6(ip) => own((*ip).into()),
+        Target::V4(ip) => by_address((*ip).into()),
+        Target::V6(ip) => by_address((*ip).into()),
         Target::Node => node(&instance.node),
         // An instance whose host name is the query name itself resolves to its node.
         Target::Host(host) if message.is_question(host) => match instance.node.alias() {
@@ -172,12 +172,12 @@ fn target<'v>(
 /// Returns a target below the query name, in the form that `NoMatch::Address` recognizes, or `None`
 /// for a host name. IPv4 is preferred, because most clients can reach it.
 fn target_below<'v>(
-    below: &'v [u8],
+    parent: &'v [u8],
     instance: &InstanceView,
 ) -> Option<(Option<UncompressedName<'v>>, [Option<IpAddr>; 2])> {
     let v4 = instance.v4.map(IpAddr::V4);
     let ip = v4.or(instance.v6.map(IpAddr::V6))?;
-    Some((Some(UncompressedName::Below(ip, below)), [Some(ip), None]))
+    Some((Some(UncompressedName::Below(ip, parent)), [Some(ip), None]))
 }
 
 /// Writes the addresses of all targets. Each SRV record gets one, even if records share a target,

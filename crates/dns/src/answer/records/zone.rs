@@ -94,12 +94,12 @@ pub(crate) fn write_server_addresses(
     let servers = pick_servers(context, state, |node| {
         node.v4.is_some() || node.v6.is_some()
     });
-    let own = match servers {
+    let local_node = match servers {
         [None, ..] => state.node(&context.settings.node_folded),
         _ => None,
     };
-    let own = own.as_deref().and_then(Option::as_ref);
-    for node in servers.iter().flatten().chain(own) {
+    let local_node = local_node.as_deref().and_then(Option::as_ref);
+    for node in servers.iter().flatten().chain(local_node) {
         for ip in addresses(node).filter(|ip| matches_qtype(context.qtype, *ip)) {
             // Skip what does not fit, since any one server will do.
             let _ = message.write_address(section, owner, context.settings.node_ttl, ip);

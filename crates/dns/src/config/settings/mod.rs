@@ -236,15 +236,15 @@ impl Settings {
 
     /// Returns the maximum UDP reply size for `client`, given the EDNS size that it advertised.
     /// Without EDNS it is 512.
-    pub(crate) fn max_datagram_bytes(&self, client: IpAddr, accepted: Option<u16>) -> u16 {
+    pub(crate) fn max_datagram_bytes(&self, client: IpAddr, edns_size: Option<u16>) -> u16 {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
-        let accepted = accepted.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
+        let edns_size = edns_size.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
         let (max, external) = self.max_udp_size;
         // Most clients accept no more than the external limit, which saves the network check.
-        if accepted <= external || !self.is_local_client(client) {
-            accepted.min(external)
+        if edns_size <= external || !self.is_local_client(client) {
+            edns_size.min(external)
         } else {
-            accepted.min(max)
+            edns_size.min(max)
         }
     }
 

@@ -121,7 +121,7 @@ impl<H: Handler> Worker<H> {
         let mut ready: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let poll_timeout = PollTimeout::try_from(POLL_TIMEOUT).unwrap_or(PollTimeout::ZERO);
         // A single socket can block in the receive itself.
-        let first = if entries.len() == 1 {
+        let wait_mode = if entries.len() == 1 {
             Wait::First
         } else {
             Wait::No
@@ -129,11 +129,11 @@ impl<H: Handler> Worker<H> {
         while !self.stop.load(Ordering::Relaxed) {
             let mut idle = true;
             for entry in &mut entries {
-                idle &= worker.poll_socket(entry, &mut batch, first) == 0;
+                idle &= worker.poll_socket(entry, &mut batch, wait_mode) == 0;
             }
             // With several sockets no receive blocks, so sleep in `poll` once all of them are
             // empty.
-            if idle && first == Wait::No {
+            if idle && wait_mode == Wait::No {
                 // An error only means that the wait ended early.
                 let _ = poll(&mut ready, poll_timeout);
             }
@@ -148,10 +148,10 @@ impl<H: Handler> WorkerLoop<'_, H> {
         &mut self,
         entry: &mut WorkerSocket<L>,
         batch: &mut Batch,
-        first: Wait,
+        wait_mode: Wait,
     ) -> usize {
         for done in 0..MAX_BATCHES_PER_POLL {
-            match entry.io.receive(batch, first) {
+            match entry.io.receive(batch, wait_mode) {
                 Ok(()) => self.serve_batch(entry, batch),
                 Err(error) if is_no_data(&error) => return done,
                 Err(error) => {

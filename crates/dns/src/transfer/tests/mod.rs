@@ -90,11 +90,11 @@ impl Server {
     }
 }
 
-fn request(query_type: RecordType, held: Option<u32>) -> Message {
+fn request(query_type: RecordType, secondary_serial: Option<u32>) -> Message {
     let zone: Name = "consul.".parse().unwrap();
     let mut message = Message::query();
     message.add_query(Query::query(zone.clone(), query_type));
-    message.add_authorities(held.map(|serial| {
+    message.add_authorities(secondary_serial.map(|serial| {
         let soa = SOA::new(Name::root(), Name::root(), serial, 0, 0, 0, 0);
         Record::from_rdata(zone, 0, RData::SOA(soa))
     }));
@@ -264,12 +264,12 @@ async fn zone_matches_live_answers() {
                     let all = all.filter(|it| it.record_type() == query_type);
                     all.map(|it| it.data.to_string().to_lowercase()).collect()
                 };
-                let own = server
+                let live = server
                     .fixture
                     .send(&new_query(&name.replace('\\', ""), &query_type.to_string()).over_tcp());
                 let (transferred, answered) = (
                     data(&mut records.iter().copied()),
-                    data(&mut own.message.answers.iter()),
+                    data(&mut live.message.answers.iter()),
                 );
                 assert_eq!(transferred, answered, "seed {seed}: {name} {query_type}");
                 compared += 1;
@@ -297,16 +297,16 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
             options.transfer.max_records_per_type =
                 [2, 100, 100][usize::try_from(seed).unwrap() % 3];
         });
-        let (random, mut held) = (&mut SmallRng::seed_from_u64(seed), BTreeMap::new());
+        let (random, mut zones_by_serial) = (&mut SmallRng::seed_from_u64(seed), BTreeMap::new());
         for _ in 0..40 {
             apply_random_change(&mut server.fixture, random);
             let (now, zone) = server.zone().await;
             assert_eq!(
-                *held.entry(now).or_insert(zone.clone()),
+                *zones_by_serial.entry(now).or_insert(zone.clone()),
                 zone,
                 "seed {seed}: one serial, two zones"
             );
-            for (then, old) in held.range(now.saturating_sub(5)..now) {
+            for (then, old) in zones_by_serial.range(now.saturating_sub(5)..now) {
                 let records = server
                     .transfer(&request(RecordType::IXFR, Some(*then)))
                     .await;
@@ -343,7 +343,7 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
         .remove("n1", "web");
     let whole = server.transfer(&request(RecordType::AXFR, None)).await;
     // 99 is unknown, and the difference from 102 is larger than the zone.
-    for (held, length) in [
+    for (secondary_serial, length) in [
         (103, 1),
         (104, 1),
         (99, whole.len()),
@@ -351,12 +351,12 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
         (101, 4),
     ] {
         let records = server
-            .transfer(&request(RecordType::IXFR, Some(held)))
+            .transfer(&request(RecordType::IXFR, Some(secondary_serial)))
             .await;
         assert_eq!(
             (records.len(), serial(&records[0])),
             (length, Some(103)),
-            "{held}"
+            "{secondary_serial}"
         );
     }
     let udp = server

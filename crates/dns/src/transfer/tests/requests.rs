@@ -83,8 +83,8 @@ async fn each_message_of_a_long_transfer_is_signed() {
     for node in 0..1_000 {
         server.fixture.node(&format!("node-{node}"), "10.0.0.1");
     }
-    for (asked, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
-        let mut request = request(asked, None);
+    for (query_type, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
+        let mut request = request(query_type, None);
         request.set_edns(Edns::new());
         let mut verifier = request
             .finalize(&key("Herald", SECRET), tsig::now())

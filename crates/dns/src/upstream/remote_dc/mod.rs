@@ -130,8 +130,8 @@ impl Datacenters {
 
     /// Sets the list of datacenters, and stops the views of any that are no longer in it.
     pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
-        let own = self.0.backend.get().map(|backend| backend.api.datacenter());
-        let others = datacenters.into_iter().filter(|it| Some(it) != own);
+        let local = self.0.backend.get().map(|backend| backend.api.datacenter());
+        let others = datacenters.into_iter().filter(|it| Some(it) != local);
         self.update(|list| {
             let mut before = list.known.take().unwrap_or_default();
             // A datacenter that is still listed retains its running views.

@@ -118,7 +118,7 @@ impl Driver {
     pub(super) fn start(
         config: GossipPoolConfig,
         admission: Arc<dyn Admission>,
-        store: Option<SnapshotFile>,
+        snapshot_file: Option<SnapshotFile>,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
@@ -126,7 +126,7 @@ impl Driver {
         let sockets = bind(address).map_err(|source| StartError::Bind { address, source })?;
         let (address, listener) = (sockets.address, sockets.listener);
         warn_if_encryption_not_enforced(&config);
-        let mut saved_state = store
+        let mut saved_state = snapshot_file
             .as_ref()
             .map(SnapshotFile::saved_state)
             .unwrap_or_default();
@@ -166,7 +166,8 @@ impl Driver {
             started: clock::now(),
             serf: Mutex::new(serf),
         });
-        let snapshot = store.map(|store| spawn_snapshot_writer(&shared, snapshot, store));
+        let snapshot = snapshot_file
+            .map(|snapshot_file| spawn_snapshot_writer(&shared, snapshot, snapshot_file));
         shared.spawn(inbound::accept(Arc::clone(&shared), listener, max_streams));
         shared.spawn(keys::run_worker(
             Arc::clone(&shared),
@@ -466,13 +467,15 @@ fn warn_if_encryption_not_enforced(config: &GossipPoolConfig) {
     }
 }
 
-/// Spawns the task that writes the snapshot to `store` until the pool closes.
+/// Spawns the task that writes the snapshot to `snapshot_file` until the pool closes.
 fn spawn_snapshot_writer(
     shared: &Shared,
     snapshot: Arc<Snapshot>,
-    store: SnapshotFile,
+    snapshot_file: SnapshotFile,
 ) -> Arc<Snapshot> {
-    let write = snapshot.clone().run_writer(store, shared.closing.clone());
+    let write = snapshot
+        .clone()
+        .run_writer(snapshot_file, shared.closing.clone());
     // Shutdown waits for a draining task, so the last records reach the disk.
     shared.tasks.spawn_draining(write);
     snapshot

@@ -125,12 +125,12 @@ fn local_event_is_delivered_and_broadcast() {
 #[test]
 fn query_is_acknowledged_and_rebroadcast_once() {
     let mut harness = harness_with_peer();
-    let asked = message::Query {
+    let request = message::Query {
         flags: message::FLAG_ACKNOWLEDGE,
         ..query("_serf_ping", b"")
     };
-    harness.receive(&Message::Query(asked.clone()));
-    harness.receive(&Message::Query(asked.clone()));
+    harness.receive(&Message::Query(request.clone()));
+    harness.receive(&Message::Query(request.clone()));
     let packets = harness.take_packets();
     assert_eq!(packets.len(), 1);
     assert_eq!(packets[0].0, address(2));
@@ -140,7 +140,7 @@ fn query_is_acknowledged_and_rebroadcast_once() {
     );
     let broadcasts = harness.take_broadcasts();
     assert_eq!(broadcasts.len(), 1);
-    assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Query(asked)));
+    assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Query(request)));
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn filters_limit_responders_but_not_rebroadcast() {
     let database = b"\x01\x82\xa4Expr\xa4^db$\xa3Tag\xa4role".as_slice();
     let own = b"\x00\x92\xa1m\xa3own".as_slice();
     let others = b"\x00\x91\xa1m".as_slice();
-    for (filters, answers) in [
+    for (filters, response_count) in [
         (vec![web], 1),
         (vec![own, web], 1),
         (vec![own, database], 0),
@@ -187,7 +187,7 @@ fn filters_limit_responders_but_not_rebroadcast() {
             filters: filters.clone(),
             ..query("_serf_ping", b"")
         }));
-        assert_eq!(harness.take_packets().len(), answers, "{filters:?}");
+        assert_eq!(harness.take_packets().len(), response_count, "{filters:?}");
         assert_eq!(harness.take_broadcasts().len(), 1, "{filters:?}");
     }
 }
@@ -212,16 +212,16 @@ fn oversized_filter_expression_matches_nothing() {
 #[test]
 fn duplicate_and_late_responses_are_dropped() {
     let mut harness = harness_with_peer();
-    let asked = Query {
+    let request = Query {
         timeout: Some(Duration::from_secs(2)),
         ..own_query("uptime")
     };
     let now = harness.now;
     let id = harness
         .layer
-        .send_query(now, &asked, &mut harness.actions)
+        .send_query(now, &request, &mut harness.actions)
         .unwrap();
-    let answer = |from, payload: Option<&'static [u8]>| {
+    let response = |from, payload: Option<&'static [u8]>| {
         Message::Response(message::QueryResponse {
             time: id.time,
             id: id.id,
@@ -231,11 +231,11 @@ fn duplicate_and_late_responses_are_dropped() {
         })
     };
     for message in [
-        answer("m", None),
-        answer("m", Some(b"1 day")),
-        answer("m", Some(b"2 days")),
-        answer("m", None),
-        answer("n", Some(b"3 days")),
+        response("m", None),
+        response("m", Some(b"1 day")),
+        response("m", Some(b"2 days")),
+        response("m", None),
+        response("n", Some(b"3 days")),
     ] {
         harness.receive(&message);
     }
@@ -251,7 +251,7 @@ fn duplicate_and_late_responses_are_dropped() {
     );
     harness.advance(Duration::from_secs(2));
     assert_eq!(harness.take_notices(), [Notice::QueryFinished(id)]);
-    harness.receive(&answer("o", Some(b"late")));
+    harness.receive(&response("o", Some(b"late")));
     assert_eq!(harness.take_notices(), []);
 }
 
@@ -265,15 +265,15 @@ fn responses_to_unknown_queries_are_dropped() {
 #[test]
 fn node_responds_to_its_own_query() {
     let mut harness = harness_with_peer();
-    let asked = Query {
+    let request = Query {
         acknowledge: true,
         ..Query::for_key_operation(&KeyOperation::List, 0)
     };
     let id = (harness.layer)
-        .send_query(harness.now, &asked, &mut harness.actions)
+        .send_query(harness.now, &request, &mut harness.actions)
         .unwrap();
     let notices = harness.take_notices();
-    let [acknowledged, asked] = &notices[..] else {
+    let [acknowledged, request] = &notices[..] else {
         panic!("{notices:?}");
     };
     assert!(matches!(
@@ -282,7 +282,7 @@ fn node_responds_to_its_own_query() {
     ));
     let operation = KeyOperation::List;
     assert_eq!(
-        *asked,
+        *request,
         Notice::KeyRequest {
             sender: "own".into(),
             query: id,
@@ -295,13 +295,13 @@ fn node_responds_to_its_own_query() {
         keys: vec!["AAECAwQFBgcICQoLDA0ODw==".to_owned()],
         primary: "AAECAwQFBgcICQoLDA0ODw==".to_owned(),
     };
-    let (now, answer) = (harness.now, sent.clone());
+    let (now, response) = (harness.now, sent.clone());
     harness
         .layer
-        .respond_to_key_query(now, id, answer.clone(), &mut harness.actions);
+        .respond_to_key_query(now, id, response.clone(), &mut harness.actions);
     harness
         .layer
-        .respond_to_key_query(now, id, answer, &mut harness.actions);
+        .respond_to_key_query(now, id, response, &mut harness.actions);
     let delivered = take_responses(&mut harness);
     assert_eq!(delivered.len(), 1);
     assert_eq!(delivered[0].0, "own");
@@ -353,10 +353,10 @@ fn key_query_is_delivered_and_response_is_sent() {
             .layer
             .respond_to_key_query(now, ID, failure.clone(), &mut harness.actions);
         let packets = harness.take_packets();
-        let Ok(Message::Response(answer)) = Message::decode(&packets[0].1) else {
+        let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
             panic!("{packets:?}");
         };
-        assert_eq!(KeyResponse::decode(answer.payload), Ok(failure));
+        assert_eq!(KeyResponse::decode(response.payload), Ok(failure));
     }
 }
 
@@ -388,7 +388,7 @@ fn long_key_list_is_truncated_with_a_message() {
     let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
     harness.receive(&Message::Query(query(&name, &payload)));
     let keys: Vec<_> = (0..100).map(|key| format!("{key:044}")).collect();
-    let answer = KeyResponse {
+    let response = KeyResponse {
         success: true,
         primary: keys[0].clone(),
         keys: keys.clone(),
@@ -396,14 +396,14 @@ fn long_key_list_is_truncated_with_a_message() {
     };
     harness
         .layer
-        .respond_to_key_query(harness.now, ID, answer, &mut harness.actions);
+        .respond_to_key_query(harness.now, ID, response, &mut harness.actions);
     let packets = harness.take_packets();
     let bytes = packets[0].1.len();
     assert!(bytes <= 1_024 && bytes > 1_024 - 46, "{bytes}");
-    let Ok(Message::Response(answer)) = Message::decode(&packets[0].1) else {
+    let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
         panic!("{packets:?}");
     };
-    let delivered = KeyResponse::decode(answer.payload).unwrap();
+    let delivered = KeyResponse::decode(response.payload).unwrap();
     let shown = delivered.keys.len();
     assert_eq!(delivered.keys, keys[..shown]);
     let message = format!("truncated key list response, showing first {shown} of 100 keys");
@@ -415,13 +415,13 @@ fn conflict_query_is_answered_except_about_self() {
     let mut harness = harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"m")));
     let packets = harness.take_packets();
-    let Ok(Message::Response(answer)) = Message::decode(&packets[0].1) else {
+    let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
         panic!("{packets:?}");
     };
     let expected = b"\x06\x8b\xa4Addr\xa4\x0a\x00\x00\x02\xabDelegateCur\x04\xabDelegateMax\x05\
         \xabDelegateMin\x02\xa4Name\xa1m\xa4Port\xcd\x20\x6d\xabProtocolCur\x02\xabProtocolMax\x05\
         \xabProtocolMin\x01\xa6Status\x01\xa4Tags\x81\xa4role\xa3web";
-    assert_eq!(answer.payload, expected);
+    assert_eq!(response.payload, expected);
 
     let mut harness = self::harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"nobody")));
@@ -487,30 +487,30 @@ fn outbound_queries_are_bounded() {
         ..own_query("q")
     };
     let now = harness.now;
-    let asked = harness.layer.send_query(now, &long, &mut harness.actions);
-    assert_eq!(asked, Err(SerfError::QueryTooLarge));
-    let mut ask = || {
+    let request = harness.layer.send_query(now, &long, &mut harness.actions);
+    assert_eq!(request, Err(SerfError::QueryTooLarge));
+    let mut send = || {
         harness
             .layer
             .send_query(now, &own_query("q"), &mut harness.actions)
     };
     for _ in 0..query::MAX_OUTBOUND_QUERIES {
-        ask().unwrap();
+        send().unwrap();
     }
-    assert_eq!(ask(), Err(SerfError::TooManyQueries { limit: 128 }));
+    assert_eq!(send(), Err(SerfError::TooManyQueries { limit: 128 }));
 }
 
 #[test]
 fn node_filter_limits_query_recipients() {
     let mut harness = harness_with_peer();
-    let asked = Query {
+    let request = Query {
         nodes: vec!["m".to_owned()],
         acknowledge: true,
         ..own_query("uptime")
     };
     harness
         .layer
-        .send_query(harness.now, &asked, &mut harness.actions)
+        .send_query(harness.now, &request, &mut harness.actions)
         .unwrap();
     assert_eq!(harness.take_notices(), []);
     let broadcasts = harness.take_broadcasts();

@@ -221,8 +221,8 @@ fn failed_and_left_members_are_reaped_after_timeout() {
 fn reconnect_timeout_tag_shortens_reaping() {
     let mut harness = Harness::new();
     let mut short_lived = node("m", 2);
-    let said = tags(&[("rc_tm", "1m0s")]);
-    short_lived.meta = meta::encode(&said).unwrap().into();
+    let short_timeout_tags = tags(&[("rc_tm", "1m0s")]);
+    short_lived.meta = meta::encode(&short_timeout_tags).unwrap().into();
     harness.event(Event::Joined(&short_lived));
     harness.die("m", 2);
     harness.advance(Duration::from_secs(60));

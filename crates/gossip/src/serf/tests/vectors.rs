@@ -126,7 +126,7 @@ fn summarize(message: &Message<'_>) -> (&'static str, LamportTime, String) {
         Message::Join(join) => ("join", join.time, join.node.to_owned()),
         Message::Event(event) => ("userEvent", event.time, event.name.to_owned()),
         Message::Query(query) => ("query", query.time, query.name.to_owned()),
-        Message::Response(answer) => ("queryResponse", answer.time, answer.from.to_owned()),
+        Message::Response(response) => ("queryResponse", response.time, response.from.to_owned()),
         Message::Relay(relay) => ("relay", 0, relay.node.to_owned()),
     }
 }

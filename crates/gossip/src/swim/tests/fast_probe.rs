@@ -147,11 +147,11 @@ fn unreachable_needs_a_majority_of_probers() {
 /// Returns three ways to get an ack while `a` nacks: directly, through another prober, and over
 /// TCP.
 fn ack_paths() -> [Replies; 3] {
-    let mut ways = [nacks(&["a"]); 3];
-    ways[0].acks = &["x"];
-    ways[1].acks = &["b"];
-    ways[2].stream = Some(|sequence| Input::StreamAck { sequence });
-    ways
+    let mut paths = [nacks(&["a"]); 3];
+    paths[0].acks = &["x"];
+    paths[1].acks = &["b"];
+    paths[2].stream = Some(|sequence| Input::StreamAck { sequence });
+    paths
 }
 
 #[test]

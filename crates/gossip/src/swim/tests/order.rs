@@ -93,9 +93,9 @@ proptest! {
     }
 
     #[test]
-    fn state_update_is_idempotent(rumours in proptest::collection::vec(any_update(), 1..20)) {
+    fn state_update_is_idempotent(updates in proptest::collection::vec(any_update(), 1..20)) {
         let mut fixture = Fixture::with_peers(&NAMES);
-        for (kind, name, incarnation) in rumours {
+        for (kind, name, incarnation) in updates {
             state_updates::apply_update(&mut fixture, kind, name, incarnation);
             fixture.take_broadcasts();
             let before = (table(&fixture), fixture.swim.health_score());

@@ -40,14 +40,15 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     let (name, sequence) = fixture.next_ping();
     fixture.sent();
     let sent = fixture.advance(Duration::from_millis(500));
-    let ask = format!("ask {name} {} true", address_of(&name));
-    let asks: Vec<_> = sent
+    let request_text = format!("ask {name} {} true", address_of(&name));
+    let requests: Vec<_> = sent
         .iter()
-        .filter(|(_, _, texts)| texts.contains(&ask))
+        .filter(|(_, _, texts)| texts.contains(&request_text))
         .collect();
-    assert_eq!(asks.len(), 3, "{sent:?}");
+    assert_eq!(requests.len(), 3, "{sent:?}");
     assert!(
-        asks.iter()
+        requests
+            .iter()
             .all(|(to, checksum, _)| *to != address_of(&name) && !checksum)
     );
     // `sent` cleared the requests along with the packets, so repeat the run to see them.
@@ -72,7 +73,7 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
 #[test]
 fn only_consecutive_tcp_only_acks_are_counted() {
     let mut fixture = Fixture::with_peers(&["a"]);
-    let mut answered = |stream: bool, packet: bool| {
+    let mut acked = |stream: bool, packet: bool| {
         let (_, sequence) = fixture.next_ping();
         if stream {
             fixture.handle(Input::StreamAck { sequence }).unwrap();
@@ -83,10 +84,10 @@ fn only_consecutive_tcp_only_acks_are_counted() {
         let (_, record) = fixture.swim.members.by_name("a").unwrap();
         record.tcp_only_acks
     };
-    assert_eq!((answered(true, false), answered(true, false)), (1, 2));
-    assert_eq!(answered(false, true), 0);
+    assert_eq!((acked(true, false), acked(true, false)), (1, 2));
+    assert_eq!(acked(false, true), 0);
     // A UDP ack that arrives after the TCP ack also resets the count.
-    assert_eq!((answered(true, true), answered(true, false)), (0, 1));
+    assert_eq!((acked(true, true), acked(true, false)), (0, 1));
 }
 
 #[test]
@@ -236,7 +237,7 @@ fn ping_to_suspect_carries_the_suspicion() {
 #[test]
 fn only_pings_for_this_node_or_unnamed_are_acked() {
     let from = address_of("a");
-    for (name, answered) in [("own", true), ("", true), ("a", false)] {
+    for (name, acked) in [("own", true), ("", true), ("a", false)] {
         let mut fixture = Fixture::with_peers(&["a"]);
         fixture.delegate.payload = vec![1, 2];
         let ping = Ping {
@@ -245,7 +246,7 @@ fn only_pings_for_this_node_or_unnamed_are_acked() {
             source: None,
         };
         fixture.receive_from(from, Message::Ping(ping));
-        let expected = answered.then(|| (from, false, vec!["ack 9 [1, 2]".to_owned()]));
+        let expected = acked.then(|| (from, false, vec!["ack 9 [1, 2]".to_owned()]));
         assert_eq!(fixture.sent(), Vec::from_iter(expected), "{name:?}");
     }
 }
@@ -301,8 +302,8 @@ fn indirect_ping_ack_is_relayed() {
     assert_ne!(sequence, 77);
     fixture.receive(ack(sequence));
     fixture.receive(ack(sequence));
-    let answer = vec!["ack 77 []".to_owned()];
-    assert_eq!(fixture.sent(), [(address_of("a"), false, answer)]);
+    let response = vec!["ack 77 []".to_owned()];
+    assert_eq!(fixture.sent(), [(address_of("a"), false, response)]);
     let sent = fixture.advance(Duration::from_secs(1));
     assert!(!format!("{sent:?}").contains("nack"), "{sent:?}");
 }
@@ -315,8 +316,8 @@ fn indirect_ping_timeout_sends_nack_if_requested() {
         fixture.sent();
         let sequence = fixture.swim.probes.sequence;
         let sent = fixture.advance(Duration::from_millis(500));
-        let answer = (address_of("a"), false, vec!["nack 77".to_owned()]);
-        assert_eq!(sent.contains(&answer), nack, "{sent:?}");
+        let response = (address_of("a"), false, vec!["nack 77".to_owned()]);
+        assert_eq!(sent.contains(&response), nack, "{sent:?}");
         // Too late.
         fixture.receive(ack(sequence));
         assert_eq!(fixture.sent(), []);

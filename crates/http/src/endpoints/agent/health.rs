@@ -55,7 +55,7 @@ impl<'a> ServiceHealth<'a> {
 /// `GET /v1/agent/health/service/id/:id`: Reports the health of one local instance through the HTTP
 /// status.
 ///
-/// - `format`: `text` returns only the health status, as one word.
+/// - `format`: `as_text` returns only the health status, as one word.
 /// - `X-Consul-Reason`: The health status, or the reason there is none.
 ///
 /// Answer: object.
@@ -72,7 +72,7 @@ async fn by_id(
     if id.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing serviceID"));
     }
-    let text = wants_text(&query, &headers);
+    let as_text = wants_text(&query, &headers);
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
     let Some(service) = service else {
@@ -86,20 +86,25 @@ async fn by_id(
         return Ok(health_response(
             StatusCode::NOT_FOUND,
             reason,
-            text,
+            as_text,
             unknown,
         ));
     };
     let health = state.health(&service.id);
     let view = ServiceHealth::new(&app.local, &state, &service);
-    let word = health.as_str().to_owned();
-    Ok(health_response(status_code(health), word, text, view))
+    let status_text = health.as_str().to_owned();
+    Ok(health_response(
+        status_code(health),
+        status_text,
+        as_text,
+        view,
+    ))
 }
 
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
 /// instances through the HTTP status.
 ///
-/// - `format`: `text` returns only the health status, as one word.
+/// - `format`: `as_text` returns only the health status, as one word.
 /// - `X-Consul-Reason`: The health status, or the reason there is none.
 ///
 /// Answer: list of object.
@@ -116,7 +121,7 @@ async fn by_name(
     if name.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing service Name"));
     }
-    let text = wants_text(&query, &headers);
+    let as_text = wants_text(&query, &headers);
     let state = app.local.state();
     let instances: Vec<_> = state
         .services()
@@ -138,7 +143,7 @@ async fn by_name(
         .into_iter()
         .map(|service| ServiceHealth::new(&app.local, &state, service))
         .collect();
-    Ok(health_response(status, reason, text, view))
+    Ok(health_response(status, reason, as_text, view))
 }
 
 /// Builds the response: `reason` as plain text if `as_text` is set, otherwise `view` as JSON. The
@@ -146,12 +151,12 @@ async fn by_name(
 fn health_response(
     status: StatusCode,
     reason: String,
-    text: bool,
+    as_text: bool,
     view: impl Serialize,
 ) -> Response {
     // A name taken from the path may contain characters that are invalid in a header.
     let header = HeaderValue::from_str(&reason);
-    let mut response = if text {
+    let mut response = if as_text {
         (status, [(CONTENT_TYPE, TEXT)], reason).into_response()
     } else {
         (status, Json(view)).into_response()

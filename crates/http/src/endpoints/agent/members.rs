@@ -52,7 +52,7 @@ async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response,
     respond_filtered(&app, filter, move |filter| {
         let matching = members
             .iter()
-            .filter(|it| filter.is_none_or(|filter| filter.matches(&MemberRow(it))));
+            .filter(|member| filter.is_none_or(|filter| filter.matches(&MemberRow(member))));
         let view: Vec<_> = matching.map(AgentMember::new).collect();
         // A pool always contains this agent, so an empty list means it is not in that pool: `null`.
         Json((!members.is_empty()).then_some(view)).into_response()
@@ -172,8 +172,8 @@ impl App {
     /// # Errors
     /// 500: the API runs without gossip.
     pub(crate) fn membership(&self) -> Result<&herald_gossip::membership::Membership, ApiError> {
-        let none = || ApiError::internal("this agent is not in a gossip pool");
-        self.membership.as_ref().ok_or_else(none)
+        let no_pool = || ApiError::internal("this agent is not in a gossip pool");
+        self.membership.as_ref().ok_or_else(no_pool)
     }
 }
 

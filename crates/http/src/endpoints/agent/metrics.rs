@@ -187,7 +187,7 @@ impl SampleSum {
     fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
         // Every event has the value 1, so that is the minimum, maximum and mean once there is one.
-        let one = f64::from(counts_events && sample.value > 0.0);
+        let event_value = f64::from(counts_events && sample.value > 0.0);
         Self {
             name: family.name.clone(),
             count: if counts_events {
@@ -197,9 +197,9 @@ impl SampleSum {
             },
             rate: sample.value / seconds,
             sum: sample.value,
-            min: one,
-            max: one,
-            mean: one,
+            min: event_value,
+            max: event_value,
+            mean: event_value,
             stddev: 0.0,
             labels: sample.labels.iter().cloned().collect(),
         }
@@ -207,14 +207,15 @@ impl SampleSum {
 
     /// Summarises a histogram, with one entry per label set.
     fn from_histogram(family: &Family, seconds: f64) -> Vec<Self> {
-        let with =
+        let with_suffix =
             |suffix: &'static str| family.samples.iter().filter(move |it| it.suffix == suffix);
-        with("_sum")
+        with_suffix("_sum")
             .map(|sum| {
-                let mut counts = with("_count");
+                let mut counts = with_suffix("_count");
                 let count = counts.find(|count| count.labels == sum.labels);
                 let count = count.map_or(0.0, |count| count.value);
-                let buckets = with("_bucket").filter(|bucket| is_bucket_of(bucket, &sum.labels));
+                let buckets =
+                    with_suffix("_bucket").filter(|bucket| is_bucket_of(bucket, &sum.labels));
                 let (min, max) = value_bounds(buckets, count, sum.value);
                 Self {
                     name: family.name.clone(),
@@ -235,8 +236,8 @@ impl SampleSum {
 /// Returns whether `bucket` belongs to the histogram with these labels, ignoring its extra `le`
 /// label.
 fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
-    let own = bucket.labels.iter().filter(|(name, _)| name != "le");
-    own.eq(labels)
+    let other_labels = bucket.labels.iter().filter(|(name, _)| name != "le");
+    other_labels.eq(labels)
 }
 
 /// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets

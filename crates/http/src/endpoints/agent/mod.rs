@@ -96,7 +96,7 @@ struct SelfConfig<'a> {
 async fn agent_self(State(app): State<SharedApp>) -> Response {
     let description = app.control.description();
     let members = app.control.members(false);
-    let own = members
+    let local_member = members
         .iter()
         .find(|member| member.name == description.node.as_str());
     let node = app.local.node();
@@ -105,11 +105,11 @@ async fn agent_self(State(app): State<SharedApp>) -> Response {
     let coordinate = pools.map_or(Coordinate::ORIGIN, |pools| pools.lan.coordinate());
     let mut stats = app.control.statistics();
     // `Control` does not know the local services and checks, so their counts are added here.
-    let own_stats = stats.entry("agent".to_owned()).or_default();
+    let agent_stats = stats.entry("agent".to_owned()).or_default();
     for (name, count) in local_stats(&app) {
-        own_stats.insert(name.to_owned(), count.to_string());
+        agent_stats.insert(name.to_owned(), count.to_string());
     }
-    let view = SelfResponse {
+    let response = SelfResponse {
         config: SelfConfig {
             datacenter: description.datacenter.as_str(),
             node_name: description.node.as_str(),
@@ -120,18 +120,18 @@ async fn agent_self(State(app): State<SharedApp>) -> Response {
         },
         debug_config: &configuration,
         coord: (&coordinate).into(),
-        member: own.map(AgentMember::new),
+        member: local_member.map(AgentMember::new),
         stats,
         meta: node.meta.iter().collect(),
     };
-    Json(view).into_response()
+    Json(response).into_response()
 }
 
 fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
     let state = app.local.state();
     let ttls = state
         .checks()
-        .filter(|local| matches!(local.definition.mechanism, CheckKind::Ttl(_)))
+        .filter(|local| matches!(local.definition.kind, CheckKind::Ttl(_)))
         .count();
     let checks = state.checks().count();
     [
@@ -154,10 +154,10 @@ async fn services(State(app): State<SharedApp>, query: Query) -> Result<Response
         let matching = state
             .services()
             .filter(|service| filter.is_none_or(|filter| filter.matches(&ServiceRow(service))));
-        let view: BTreeMap<_, _> = matching
+        let response: BTreeMap<_, _> = matching
             .map(|service| (service.id.as_str(), AgentService::new(service)))
             .collect();
-        Json(view).into_response()
+        Json(response).into_response()
     })
     .await
 }
@@ -180,10 +180,10 @@ async fn checks(State(app): State<SharedApp>, query: Query) -> Result<Response, 
             };
             filter.is_none_or(|filter| filter.matches(&row))
         });
-        let view: BTreeMap<_, _> = matching
+        let response: BTreeMap<_, _> = matching
             .map(|local| (local.check.id.as_str(), AgentCheck::new(node, local)))
             .collect();
-        Json(view).into_response()
+        Json(response).into_response()
     })
     .await
 }
@@ -217,9 +217,9 @@ async fn service(
         let Some(service) = found else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
-        let mut view = AgentService::new(&service);
+        let mut response = AgentService::new(&service);
         // Local services have no Raft index, so blocking queries compare a hash of the content.
-        let hash = content_hash(&view)?;
+        let hash = content_hash(&response)?;
         if known_hash == Some(&hash) {
             let stopped = app.stopping.cancelled();
             let next = tokio::time::timeout_at(deadline, changed.changed());
@@ -235,14 +235,14 @@ async fn service(
             }
         }
         let header = HeaderValue::from_str(&hash).expect("hex digits are a valid header value");
-        view.content_hash = Some(hash);
-        return Ok(([(CONTENT_HASH, header)], Json(view)).into_response());
+        response.content_hash = Some(hash);
+        return Ok(([(CONTENT_HASH, header)], Json(response)).into_response());
     }
 }
 
 /// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
-fn content_hash(view: &AgentService<'_>) -> Result<String, ApiError> {
-    let text = json::to_vec(view)
+fn content_hash(response: &AgentService<'_>) -> Result<String, ApiError> {
+    let text = json::to_vec(response)
         .map_err(|error| ApiError::internal(format!("cannot encode response: {error}")))?;
     let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -266,14 +266,14 @@ async fn register_service(
     query: Query,
     body: Result<RawBody, ApiError>,
 ) -> Result<StatusCode, ApiError> {
-    let register = |body| put_service(&app, &query, body);
+    let register = |body| apply_service_registration(&app, &query, body);
     let registered =
         app.rejection_log
             .run_registration("registration of service", caller, body, register);
     registered.await
 }
 
-async fn put_service(
+async fn apply_service_registration(
     app: &SharedApp,
     query: &Query,
     body: ServiceBody,
@@ -327,14 +327,17 @@ async fn register_check(
     caller: Caller,
     body: Result<RawBody, ApiError>,
 ) -> Result<StatusCode, ApiError> {
-    let register = |body| put_check(&app, body);
+    let register = |body| apply_check_registration(&app, body);
     let registered =
         app.rejection_log
             .run_registration("registration of check", caller, body, register);
     registered.await
 }
 
-async fn put_check(app: &SharedApp, body: CheckBody) -> Result<StatusCode, ApiError> {
+async fn apply_check_registration(
+    app: &SharedApp,
+    body: CheckBody,
+) -> Result<StatusCode, ApiError> {
     app.local.register_check(body.validate()?).await?;
     Ok(StatusCode::OK)
 }

@@ -23,7 +23,7 @@ impl Cluster {
     }
 
     fn is_running(&self, server: &Server) -> bool {
-        let mut running = self.machines.iter().filter(|(_, runs)| **runs);
+        let mut running = self.machines.iter().filter(|(_, is_up)| **is_up);
         running.any(|(number, _)| id(*number) == server.id)
     }
 
@@ -43,38 +43,41 @@ impl Cluster {
 
     /// Returns what a running leader decides, long after the last event.
     fn next_change(&self) -> Option<MembershipChange> {
-        let leads = self
+        let leader = self
             .servers
             .iter()
             .find(|it| it.voter && self.is_running(it))?;
-        let mut own = local_server(1, 0);
-        (own.id, own.peer) = (leads.id, leads.peer.clone());
-        own.autopilot = self.autopilot;
-        let mut known = Scenario {
+        let mut local = local_server(1, 0);
+        (local.id, local.peer) = (leader.id, leader.peer.clone());
+        local.autopilot = self.autopilot;
+        let mut scenario = Scenario {
             servers: self.servers.clone(),
             ..Scenario::default()
         };
-        for (number, runs) in &self.machines {
-            let status = if *runs {
+        for (number, is_up) in &self.machines {
+            let status = if *is_up {
                 MemberStatus::Alive
             } else {
                 MemberStatus::Failed
             };
-            known.members.push(with_status(server(*number, 0), status));
-            known = known.responds_as(*number, peer(*number), ClusterRelation::NoCluster, false);
-            known = if *runs {
-                known.caught_up(*number, LONG)
+            scenario
+                .members
+                .push(with_status(server(*number, 0), status));
+            scenario =
+                scenario.responds_as(*number, peer(*number), ClusterRelation::NoCluster, false);
+            scenario = if *is_up {
+                scenario.caught_up(*number, LONG)
             } else {
-                known.silent(*number, 2 * LONG)
+                scenario.silent(*number, 2 * LONG)
             };
         }
         let Scenario {
             members,
             servers,
-            records,
-            calls,
-        } = &known;
-        plan(&own, members, servers, records, calls)
+            observations,
+            probe_results,
+        } = &scenario;
+        plan(&local, members, servers, observations, probe_results)
             .change
             .map(|it| it.0)
     }
@@ -221,7 +224,7 @@ proptest! {
             }
             // At most one running server may be waiting for promotion; all others vote.
             let (all, running) = cluster.voters();
-            let machines = cluster.machines.values().filter(|runs| **runs).count();
+            let machines = cluster.machines.values().filter(|is_up| **is_up).count();
             prop_assert!(running + 1 >= machines, "{running} of {machines} vote");
             // No dead voter remains whose removal would lower the quorum.
             let dead = all - running;

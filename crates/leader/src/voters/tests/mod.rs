@@ -35,8 +35,8 @@ fn learner(number: u8) -> Server {
 struct Scenario {
     members: Vec<Member>,
     servers: Vec<Server>,
-    records: BTreeMap<ServerId, Observation>,
-    calls: ProbeResults,
+    observations: BTreeMap<ServerId, Observation>,
+    probe_results: ProbeResults,
 }
 
 impl Scenario {
@@ -50,13 +50,16 @@ impl Scenario {
 
     /// Sets how long the server has been silent.
     fn silent(mut self, number: u8, silent: Duration) -> Self {
-        self.records.entry(id(number)).or_default().silent_for = silent;
+        self.observations.entry(id(number)).or_default().silent_for = silent;
         self
     }
 
     /// Sets how long the server has been caught up.
-    fn caught_up(mut self, number: u8, close: Duration) -> Self {
-        self.records.entry(id(number)).or_default().caught_up_for = close;
+    fn caught_up(mut self, number: u8, duration: Duration) -> Self {
+        self.observations
+            .entry(id(number))
+            .or_default()
+            .caught_up_for = duration;
         self
     }
 
@@ -74,18 +77,19 @@ impl Scenario {
             relation,
             leaving,
         };
-        self.calls.insert(endpoint, ProbeResult::Identity(identity));
+        self.probe_results
+            .insert(endpoint, ProbeResult::Identity(identity));
         self
     }
 
     fn plan(&self) -> Plan {
-        let own = local_server(1, 0);
+        let local = local_server(1, 0);
         plan(
-            &own,
+            &local,
             &self.members,
             &self.servers,
-            &self.records,
-            &self.calls,
+            &self.observations,
+            &self.probe_results,
         )
     }
 
@@ -139,11 +143,11 @@ fn new_server_is_probed_then_added_as_learner() {
 #[test]
 fn unresponsive_server_is_not_added() {
     let mut scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
-    let mut after = |calls| {
+    let mut after = |count| {
         let endpoint = (id(2), peer(2).address);
         scenario
-            .calls
-            .insert(endpoint, ProbeResult::NoResponse(calls));
+            .probe_results
+            .insert(endpoint, ProbeResult::NoResponse(count));
         let plan = scenario.plan();
         assert_eq!(plan.change, None);
         assert!(plan.recheck_soon && plan.probes.is_empty());
@@ -246,8 +250,8 @@ fn left_server_is_removed_once_confirmed_or_silent() {
     assert_eq!(plan.probes, BTreeSet::from([(id(3), peer(3).address)]));
     let denies = scenario().responds_as(3, peer(3), ClusterRelation::SameCluster, false);
     assert_eq!(denies.change(), None);
-    let somebody = scenario().responds_as(3, peer(3), ClusterRelation::OtherCluster, true);
-    assert_eq!(somebody.change(), None);
+    let impostor = scenario().responds_as(3, peer(3), ClusterRelation::OtherCluster, true);
+    assert_eq!(impostor.change(), None);
     let confirms = scenario().responds_as(3, peer(3), ClusterRelation::SameCluster, true);
     assert_eq!(confirms.change(), remove(&[3]));
     assert_eq!(scenario().silent(3, DEAD_AFTER).change(), remove(&[3]));
@@ -339,10 +343,10 @@ fn voter_moves_after_proving_identity_at_new_address() {
     let plan = scenario().plan();
     assert_eq!(plan.change, None);
     assert_eq!(plan.probes, BTreeSet::from([(id(2), there.address)]));
-    for standing in [ClusterRelation::OtherCluster, ClusterRelation::NoCluster] {
-        let scenario = scenario().responds_as(2, there.clone(), standing, false);
+    for relation in [ClusterRelation::OtherCluster, ClusterRelation::NoCluster] {
+        let scenario = scenario().responds_as(2, there.clone(), relation, false);
         let plan = scenario.plan();
-        assert_eq!(plan.change, None, "{standing:?}");
+        assert_eq!(plan.change, None, "{relation:?}");
         assert!(plan.rejected[0].contains("s2 stays at"), "{plan:?}");
     }
     // The real server responds through a relay, and reports its own address.
@@ -354,7 +358,7 @@ fn voter_moves_after_proving_identity_at_new_address() {
     };
     let endpoint = (id(2), there.address);
     relayed
-        .calls
+        .probe_results
         .insert(endpoint, ProbeResult::Identity(identity));
     assert_eq!(relayed.change(), None);
     let scenario = scenario().responds_as(2, there.clone(), ClusterRelation::SameCluster, false);
@@ -402,13 +406,13 @@ fn local_address_comes_from_configuration() {
 
 #[test]
 fn two_bootstrap_servers_are_not_merged() {
-    let own = LocalServer {
+    let local = LocalServer {
         bootstrap: true,
         ..local_server(1, 0)
     };
     let members = [server(1, 0), with_tag(server(2, 0), "bootstrap", "1")];
     let plan = plan(
-        &own,
+        &local,
         &members,
         &[voter(1)],
         &BTreeMap::new(),
@@ -420,12 +424,12 @@ fn two_bootstrap_servers_are_not_merged() {
 
 #[tokio::test(start_paused = true)]
 async fn made_up_names_do_not_flood_the_log() {
-    let (mut refusals, start) = (RejectionLog::default(), clock::now());
+    let (mut rejections, start) = (RejectionLog::default(), clock::now());
     let names = |names: std::ops::Range<u32>| names.map(|name| name.to_string()).collect();
-    assert_eq!(refusals.log(names(0..3), start), 3);
-    assert_eq!(refusals.log(names(0..3), start), 0);
-    assert_eq!(refusals.log(names(0..1_000), start), 7);
+    assert_eq!(rejections.log(names(0..3), start), 3);
+    assert_eq!(rejections.log(names(0..3), start), 0);
+    assert_eq!(rejections.log(names(0..1_000), start), 7);
     let later = start + Duration::from_secs(60);
-    assert_eq!(refusals.log(names(0..1_000), later), 10);
-    assert_eq!(refusals.log(names(0..3), start + REPEAT_INTERVAL), 3);
+    assert_eq!(rejections.log(names(0..1_000), later), 10);
+    assert_eq!(rejections.log(names(0..3), start + REPEAT_INTERVAL), 3);
 }

@@ -43,26 +43,28 @@ impl Core {
     /// requested IDs, and checks that lost one of these IDs earlier get it back.
     pub(super) fn plan_moves(&self, checks: &Checks) -> Result<Vec<CheckMove>, NameError> {
         let (mut moves, mut returning) = (Vec::new(), Vec::new());
-        let (mut new, displaced) = (BTreeSet::new(), self.moved_checks(checks));
+        let (mut reserved, displaced) = (BTreeSet::new(), self.moved_checks(checks));
         for (id, check) in checks {
-            let (present, service) = (self.state.check(id), check.service_id.as_ref());
-            let owner = present.and_then(|present| present.check.service_id.as_ref());
+            let (existing, service) = (self.state.check(id), check.service_id.as_ref());
+            let owner = existing.and_then(|existing| existing.check.service_id.as_ref());
             // The same owner registers its check again, so nothing moves.
-            if present.is_some() && owner == service {
+            if existing.is_some() && owner == service {
                 continue;
             }
             // Only service checks move aside; a node check is simply replaced.
             if let Some(owner) = owner {
                 let to = first_free_id(owner, |id| {
-                    self.state.check(id).is_some() || checks.contains_key(id) || new.contains(id)
+                    self.state.check(id).is_some()
+                        || checks.contains_key(id)
+                        || reserved.contains(id)
                 })?;
-                new.insert(to.clone());
+                reserved.insert(to.clone());
                 let from = id.clone();
                 moves.push(CheckMove { from, to });
             }
             // If the service lost this ID earlier, its check moves back.
-            let own = service.and_then(|service| displaced.get(&(service, id)));
-            if let Some(from) = own.filter(|from| !checks.contains_key(*from)) {
+            let previous_id = service.and_then(|service| displaced.get(&(service, id)));
+            if let Some(from) = previous_id.filter(|from| !checks.contains_key(*from)) {
                 let (from, to) = (from.clone(), id.clone());
                 returning.push(CheckMove { from, to });
             }
@@ -96,8 +98,8 @@ impl Core {
 
     /// Returns the current ID of the check of `service` that requested the given ID and was moved.
     fn moved_check(&self, service: &ServiceId, requested: &CheckId) -> Option<CheckId> {
-        let mut own = self.state.checks_of(service).into_iter();
-        own.find(|id| {
+        let mut ids = self.state.checks_of(service).into_iter();
+        ids.find(|id| {
             let local = self.state.check(id);
             local.is_some_and(|local| local.definition.id.as_ref() == Some(requested))
         })
@@ -145,13 +147,13 @@ impl Core {
         if let Some(machine) = machine {
             self.machines.insert(to.clone(), machine);
         }
-        self.aliases.add(to, &definition.mechanism);
+        self.aliases.add(to, &definition.kind);
         let mut local = LocalCheck::clone(&before);
         local.check.id = to.clone();
         local.definition = Arc::clone(&definition);
         self.state.put_check(Arc::new(local));
         self.unsaved.mark_check(to);
-        self.schedule(now, to, &definition.mechanism);
+        self.schedule(now, to, &definition.kind);
         self.reset_timer(to);
         self.mark_check_dirty(to.clone());
     }
@@ -233,11 +235,11 @@ impl CheckIdAllocator {
         if let Some(owner) = self.assigned.get(id) {
             return owner.as_ref() != Some(service);
         }
-        let Some(present) = core.state.check(id) else {
+        let Some(existing) = core.state.check(id) else {
             // After a restart, the ID may belong to a saved check that is waiting for its service.
             return core.unsaved.is_waiting_for_other(id, service);
         };
-        let owner = &present.check.service_id;
+        let owner = &existing.check.service_id;
         let stays = || self.requested.contains_key(&(id.clone(), owner.clone()));
         owner.as_ref() != Some(service) && (!core.files.defines_check(id) || stays())
     }

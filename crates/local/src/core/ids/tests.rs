@@ -134,8 +134,8 @@ fn file_check_moves_when_http_takes_its_id() {
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
     // It still belongs to the files, so only the other check is persisted.
-    let kept = fixture.core.all_registrations();
-    let checks = kept.iter().filter_map(|record| match record {
+    let persisted = fixture.core.all_registrations();
+    let checks = persisted.iter().filter_map(|record| match record {
         Record::Check(id, _) => Some(id.as_str()),
         _ => None,
     });

@@ -142,7 +142,7 @@ impl Core {
         }
         let mut definition = CheckDefinition::clone(&check);
         // Maintenance checks have reserved IDs, which `admit_checks` would reject.
-        if definition.mechanism != CheckKind::Maintenance {
+        if definition.kind != CheckKind::Maintenance {
             let checks = BTreeMap::from([(id.clone(), definition.clone())]);
             if let Err(reason) = self.admit_checks(&checks) {
                 tracing::error!(check = %id, "cannot restore a persisted check: {reason}");
@@ -151,7 +151,7 @@ impl Core {
         }
         // Restart the hold time, because registrars resync after an agent restart.
         self.restart_drain_hold(now, &id);
-        if definition.mechanism == CheckKind::Maintenance && *definition.name == *EXPIRING_DRAIN {
+        if definition.kind == CheckKind::Maintenance && *definition.name == *EXPIRING_DRAIN {
             // The hold time is now zero, so the drain ends here and leaves the journal.
             if !self.is_drain_held(&id) {
                 self.unsaved.mark_check(&id);

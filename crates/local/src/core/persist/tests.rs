@@ -123,33 +123,33 @@ fn restored_check_keeps_status_until_first_run() {
         interval: 10 * SECOND,
         ..Default::default()
     };
-    let mechanism = CheckKind::from_settings(settings).unwrap();
-    let mut found = JournalContent::default();
+    let kind = CheckKind::from_settings(settings).unwrap();
+    let mut content = JournalContent::default();
     let check = Arc::new(CheckDefinition {
         name: "port".into(),
-        ..CheckDefinition::new(mechanism)
+        ..CheckDefinition::new(kind)
     });
-    found.apply(Record::Check(id("service:web"), check));
+    content.apply(Record::Check(id("service:web"), check));
     let report = CheckResult {
         status: Status::Passing,
         output: "open".into(),
     };
     let until = None;
-    found.apply(Record::State(
+    content.apply(Record::State(
         id("service:web"),
         SavedHealth { report, until },
     ));
     let now = clock::now();
     let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
-    core.restore(now, WALL, found);
+    core.restore(now, WALL, content);
     assert_eq!(last_result(&core), (Status::Passing, "open"));
     core.tick(now + 11 * SECOND);
     let start = core.take_run(crate::scheduler::RunClass::Light).unwrap();
-    let refused = CheckResult {
+    let failure = CheckResult {
         status: Status::Critical,
         output: "closed".into(),
     };
-    core.finish_run(now, &start.run.id, start.run.number, Some(refused));
+    core.finish_run(now, &start.run.id, start.run.number, Some(failure));
     assert_eq!(last_result(&core), (Status::Critical, "closed"));
 }
 
@@ -201,8 +201,8 @@ fn files_override_journal_and_keep_checks_added_over_http() {
         ..ttl("added", 10)
     };
     core.register_check(now, added).unwrap();
-    let kept = core.all_registrations();
-    assert!(matches!(kept.as_slice(), [Record::Check(check, _)] if *check == id("added")));
+    let persisted = core.all_registrations();
+    assert!(matches!(persisted.as_slice(), [Record::Check(check, _)] if *check == id("added")));
     let mut core = restarted(&core, now, WALL);
     assert!(core.state().check(&id("added")).is_none());
     load_files(&mut core, vec![with_port(82, &[])]);
@@ -237,10 +237,11 @@ fn planned_records_match_applied_state() {
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
     let (states, _) = core.take_states(now, WALL);
-    let gone = states.iter();
-    assert!(gone.clone().count() > 0);
+    let removals = states.iter();
+    assert!(removals.clone().count() > 0);
     assert!(
-        gone.clone()
+        removals
+            .clone()
             .all(|record| matches!(record, Record::RemoveState(_)))
     );
 }

@@ -6,9 +6,9 @@ use herald_types::CheckType;
 use super::*;
 use crate::files::{FileDefinitions, FilesError, Located};
 
-fn located<T>(place: &str, definition: T) -> Located<T> {
+fn located<T>(location: &str, definition: T) -> Located<T> {
     Located {
-        location: place.into(),
+        location: location.into(),
         definition,
     }
 }
@@ -372,14 +372,14 @@ mod arbitrary {
         ) {
             let mut fixture = Fixture::new();
             // The services that exist, and those of them that the files own.
-            let (mut present, mut of_files) = (BTreeSet::new(), BTreeSet::new());
+            let (mut present, mut from_files) = (BTreeSet::new(), BTreeSet::new());
             for event in events {
                 match event {
                     Event::Load(numbers) => {
                         fixture.load(&definitions(&numbers)).unwrap();
-                        present.retain(|number| !of_files.contains(number));
+                        present.retain(|number| !from_files.contains(number));
                         present.extend(&numbers);
-                        of_files = numbers;
+                        from_files = numbers;
                     }
                     Event::LoadRejected(numbers) => {
                         let mut definitions = definitions(&numbers);
@@ -390,7 +390,7 @@ mod arbitrary {
                         let (id, check) = (format!("s{number}"), format!("c-s{number}"));
                         fixture.try_register("web", &id, &[ttl(&check, 60)], false).unwrap();
                         present.insert(number);
-                        of_files.remove(&number);
+                        from_files.remove(&number);
                     }
                     Event::Deregister(number) => {
                         let id = format!("s{number}").parse().unwrap();

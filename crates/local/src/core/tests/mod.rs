@@ -23,13 +23,13 @@ pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
 
 /// Returns the same agent after a restart, with the wall clock advanced from [`WALL`] to `wall`.
 pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
-    let mut found = JournalContent::default();
+    let mut content = JournalContent::default();
     let records = core.all_registrations().into_iter();
     for record in records.chain(core.all_states(now, WALL)) {
-        found.apply(record);
+        content.apply(record);
     }
     let mut next = Core::new(Limits::default(), false, "n1".parse().unwrap(), 8);
-    next.restore(now, wall, found);
+    next.restore(now, wall, content);
     next
 }
 
@@ -384,9 +384,9 @@ fn rejected_registration_changes_nothing() {
         id: Some(check("a")),
         ..CheckDefinition::new(script.unwrap())
     };
-    let mut lost = ttl("a", 10);
-    lost.service_id = Some("nope".parse().unwrap());
-    let error = agent.core.register_check(agent.now, lost).unwrap_err();
+    let mut orphan = ttl("a", 10);
+    orphan.service_id = Some("nope".parse().unwrap());
+    let error = agent.core.register_check(agent.now, orphan).unwrap_err();
     assert_eq!(error.to_string(), r#"ServiceID "nope" does not exist"#);
     for (id, checks, expected) in [
         (
@@ -465,9 +465,9 @@ fn reserved_check_ids_cannot_be_registered() {
         "_NODE_maintenance",
         "_service_maintenance:web",
     ] {
-        let refused = agent.core.register_check(agent.now, ttl(id, 10));
+        let result = agent.core.register_check(agent.now, ttl(id, 10));
         assert!(
-            matches!(refused, Err(RegisterError::Reserved { .. })),
+            matches!(result, Err(RegisterError::Reserved { .. })),
             "{id}"
         );
     }

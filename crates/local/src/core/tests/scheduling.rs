@@ -74,9 +74,9 @@ fn new_check_runs_immediately_and_then_on_schedule() {
     };
     agent.finish(id, *number, Status::Passing);
     assert_eq!(agent.checks(), ["a passing ran"]);
-    let turns = agent.runs_in(30);
-    let [first, second, third] = turns[..] else {
-        panic!("expected one run per interval: {turns:?}");
+    let run_times = agent.runs_in(30);
+    let [first, second, third] = run_times[..] else {
+        panic!("expected one run per interval: {run_times:?}");
     };
     assert!(first <= 10);
     assert_eq!((second - first, third - second), (10, 10));
@@ -186,7 +186,7 @@ fn unchanged_check_keeps_its_schedule() {
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
     agent.runs_in(10);
     let first = agent.runs_in(10);
-    let [turn] = first[..] else {
+    let [run_time] = first[..] else {
         panic!("one run in one interval: {first:?}");
     };
     let mut again = Vec::new();
@@ -194,7 +194,7 @@ fn unchanged_check_keeps_its_schedule() {
         agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
         again.extend(agent.runs_in(1).iter().map(|_| second));
     }
-    assert_eq!(again, [turn]);
+    assert_eq!(again, [run_time]);
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn alias_runs_immediately_and_on_every_change_of_its_target() {
         .core
         .register_check(agent.now, alias("follows", "w1"))
         .unwrap();
-    let looks = |agent: &mut Fixture| {
+    let count_runs = |agent: &mut Fixture| {
         agent.core.tick(agent.now);
         let started = agent.take_runs();
         for (id, number) in &started {
@@ -286,13 +286,13 @@ fn alias_runs_immediately_and_on_every_change_of_its_target() {
         }
         started.len()
     };
-    assert_eq!(looks(&mut agent), 1);
-    assert_eq!(looks(&mut agent), 0);
+    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(count_runs(&mut agent), 0);
     agent.report("up", Status::Passing, "").unwrap();
-    assert_eq!(looks(&mut agent), 1);
+    assert_eq!(count_runs(&mut agent), 1);
     agent.core.set_node_maintenance(agent.now, Some(""));
-    assert_eq!(looks(&mut agent), 1);
-    assert_eq!(looks(&mut agent), 0);
+    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(count_runs(&mut agent), 0);
 }
 
 #[test]

@@ -73,11 +73,11 @@ pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
 
 /// Parses a line, given without its newline.
 pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
-    let (sum, rest) = line.split_at_checked(8).ok_or(LineError::Checksum)?;
+    let (checksum, rest) = line.split_at_checked(8).ok_or(LineError::Checksum)?;
     let text = rest.strip_prefix(b" ").ok_or(LineError::Checksum)?;
-    let sum = str::from_utf8(sum).ok();
-    let sum = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
-    if sum != Some(crc32c::crc32c(text)) {
+    let checksum = str::from_utf8(checksum).ok();
+    let checksum = checksum.and_then(|checksum| u32::from_str_radix(checksum, 16).ok());
+    if checksum != Some(crc32c::crc32c(text)) {
         return Err(LineError::Checksum);
     }
     // No size limit: this agent wrote the line, and its checksum matches.

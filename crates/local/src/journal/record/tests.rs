@@ -128,15 +128,15 @@ proptest! {
     }
 
     #[test]
-    fn flipped_bit_is_detected(check in checks(), place in any::<prop::sample::Index>(), bit in 0..8_u32) {
+    fn flipped_bit_is_detected(check in checks(), position in any::<prop::sample::Index>(), bit in 0..8_u32) {
         let records = [Record::Check("c".parse().unwrap(), Arc::new(check))];
         let mut line = Vec::new();
         write(&records, &mut line);
         line.pop();
-        let place = place.index(line.len());
-        line[place] ^= 1_u8 << bit;
+        let position = position.index(line.len());
+        line[position] ^= 1_u8 << bit;
         // Flipping the case of a checksum digit does not change its value.
-        prop_assert!(read(&line).map_or(true, |found| found == records));
+        prop_assert!(read(&line).map_or(true, |decoded| decoded == records));
     }
 }
 

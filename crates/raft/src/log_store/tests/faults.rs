@@ -164,11 +164,11 @@ async fn flipped_bit_is_reported_with_the_remedy() {
         text.starts_with(&format!("the log {path} is damaged: ")),
         "{text}"
     );
-    let repair = format!(
+    let remedy = format!(
         "move the directory {} away and start again",
         directory.0.display()
     );
-    assert!(text.contains(&repair), "{text}");
+    assert!(text.contains(&remedy), "{text}");
 }
 
 #[tokio::test]
@@ -220,9 +220,9 @@ async fn newer_format_is_rejected_and_left_unchanged() {
     {
         let database = redb::Database::open(directory.file()).unwrap();
         let write = database.begin_write().unwrap();
-        let facts = redb::TableDefinition::<&str, &[u8]>::new("facts");
+        let metadata = redb::TableDefinition::<&str, &[u8]>::new("facts");
         let format = add_checksum(b"format", 2_u16.to_be_bytes().to_vec());
-        let mut table = write.open_table(facts).unwrap();
+        let mut table = write.open_table(metadata).unwrap();
         table.insert("format", format.as_slice()).unwrap();
         drop(table);
         write.commit().unwrap();

@@ -122,16 +122,16 @@ fn entries_round_trip_and_corruption_is_detected() {
         let index = entry.log_id.index;
         assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
         for at in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[at / 8] ^= 1 << (at % 8);
-            let error = decode_entry(index, &damaged).unwrap_err();
+            let mut corrupt = bytes.clone();
+            corrupt[at / 8] ^= 1 << (at % 8);
+            let error = decode_entry(index, &corrupt).unwrap_err();
             assert!(matches!(error, RecordError::Checksum { .. }), "{error}");
         }
         for length in 0..bytes.len() {
             assert!(decode_entry(index, &bytes[..length]).is_err());
         }
-        let elsewhere = decode_entry(index ^ 1, &bytes);
-        assert!(elsewhere.is_err(), "an entry under the wrong index");
+        let wrong_index = decode_entry(index ^ 1, &bytes);
+        assert!(wrong_index.is_err(), "an entry under the wrong index");
     }
 }
 
@@ -287,8 +287,8 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
         append(&mut log, commands(round * 500..(round + 1) * 500))
             .await
             .unwrap();
-        if let Some(kept_from) = (round * 500).checked_sub(1_000) {
-            log.purge(make_log_id(1, kept_from)).await.unwrap();
+        if let Some(purge_to) = (round * 500).checked_sub(1_000) {
+            log.purge(make_log_id(1, purge_to)).await.unwrap();
         }
         if round == 10 {
             largest = directory.file().metadata().unwrap().len();
@@ -302,7 +302,7 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
 #[tokio::test]
 async fn commit_index_is_limited_to_the_log() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
-    for (beyond, known) in [
+    for (beyond, expected) in [
         (make_log_id(2, 900), Some(make_log_id(2, 1))),
         // Another leader's commit index: it may not have kept these entries.
         (make_log_id(1, 900), None),
@@ -319,7 +319,7 @@ async fn commit_index_is_limited_to_the_log() {
         log.save_committed(Some(beyond)).await.unwrap();
         close(log).await;
         let mut log = open(&directory, &tasks);
-        assert_eq!(log.read_committed().await.unwrap(), known);
+        assert_eq!(log.read_committed().await.unwrap(), expected);
         close(log).await;
     }
 }

@@ -16,12 +16,12 @@ impl AddressHints for Gossip {
 }
 
 /// Returns a leader's network whose gossip reports the given address.
-fn network_with_hint(fixture: &Fixture, told: SocketAddr) -> Network {
+fn network_with_hint(fixture: &Fixture, hinted: SocketAddr) -> Network {
     let (cluster, metrics) = (watch::channel(Some(SECRET)).1, Metrics::new());
     Network::new(
         LEADER,
         cluster,
-        Arc::new(Gossip(told)),
+        Arc::new(Gossip(hinted)),
         None,
         &metrics,
         &fixture.tasks,
@@ -56,7 +56,7 @@ async fn gossip_address_alone_does_not_learn_the_cluster_id() {
     let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stranger = socket.local_addr().unwrap();
-    let (heard, mut told) = tokio::sync::mpsc::channel(1);
+    let (hello_sender, mut hinted) = tokio::sync::mpsc::channel(1);
     fixture.tasks.spawn(async move {
         while let Ok((mut connection, _)) = socket.accept().await {
             // One byte for the protocol, four for the length, then the handshake.
@@ -65,13 +65,13 @@ async fn gossip_address_alone_does_not_learn_the_cluster_id() {
             let length = u32::from_be_bytes(bytes[1..].try_into().unwrap());
             let mut hello = vec![0; length as usize];
             connection.read_exact(&mut hello).await.unwrap();
-            heard.try_send(hello).ok();
+            hello_sender.try_send(hello).ok();
         }
     });
     let mut network = network_with_hint(&fixture, stranger);
     assert!(!gets_vote(&mut network, unused_address().await).await);
     let secret = postcard::to_stdvec(&SECRET).unwrap();
-    let hello = told.recv().await.unwrap();
+    let hello = hinted.recv().await.unwrap();
     assert!(!hello.windows(secret.len()).any(|part| part == secret));
     // The server is still reachable at its address in the log.
     assert!(gets_vote(&mut network, fixture.address).await);

@@ -188,19 +188,19 @@ async fn non_contiguous_entries_are_rejected() {
 async fn handshake_alone_does_not_join_a_cluster() {
     let fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut connection = raw_connection(&fixture).await;
-    let first = Hello {
+    let request = Hello {
         cluster: Some(CLUSTER + 1),
         ..hello(Purpose::Log)
     };
-    let bytes = message::encode_handshake(VERSION, &first).unwrap();
+    let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { cluster: None, .. }));
     assert_eq!(fixture.node.cluster_id(), None);
     // A leader sends it part of its log.
     let mut fixture = fixture;
     let mut client = fixture.client().await;
-    let beat = client.append_entries(heartbeat(), option()).await;
-    assert_eq!(beat.unwrap(), AppendEntriesResponse::Success);
+    let heartbeat_response = client.append_entries(heartbeat(), option()).await;
+    assert_eq!(heartbeat_response.unwrap(), AppendEntriesResponse::Success);
     assert_eq!(fixture.node.cluster_id(), None, "there is no log yet");
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
@@ -234,11 +234,11 @@ async fn installing_a_snapshot_joins_the_cluster() {
 async fn inquiry_does_not_reveal_the_cluster_id() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    let first = Hello {
+    let request = Hello {
         cluster: None,
         ..hello(Purpose::Inquiry)
     };
-    let bytes = message::encode_handshake(VERSION, &first).unwrap();
+    let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     let expected = Welcome::Accepted {
         id: FOLLOWER,
@@ -252,11 +252,11 @@ async fn inquiry_does_not_reveal_the_cluster_id() {
 async fn caller_with_this_servers_id_is_rejected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    let first = Hello {
+    let request = Hello {
         from: FOLLOWER,
         ..hello(Purpose::Log)
     };
-    let bytes = message::encode_handshake(VERSION, &first).unwrap();
+    let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Rejected(_)), "{welcome:?}");
     fixture.wait_for_rejection(RejectReason::Target).await;
@@ -264,34 +264,37 @@ async fn caller_with_this_servers_id_is_rejected() {
 
 /// Opens connections with made-up ids until one is rejected.
 async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
-    let mut crowd = Vec::new();
+    let mut connections = Vec::new();
     for id in 100..400 {
         let mut connection = raw_connection(fixture).await;
-        let first = Hello {
+        let request = Hello {
             from: ServerId(id),
             ..hello(Purpose::Asks)
         };
-        let bytes = message::encode_handshake(VERSION, &first).unwrap();
+        let bytes = message::encode_handshake(VERSION, &request).unwrap();
         if let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await {
             assert!(text.contains("too many"), "{text}");
-            return crowd;
+            return connections;
         }
-        crowd.push(connection);
+        connections.push(connection);
     }
-    panic!("{} connections were accepted from one address", crowd.len());
+    panic!(
+        "{} connections were accepted from one address",
+        connections.len()
+    );
 }
 
 #[tokio::test]
 async fn made_up_ids_cannot_use_members_connection_limits() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let crowd = fill_connection_limit(&fixture).await;
-    assert!(crowd.len() <= 32, "{}", crowd.len());
+    let connections = fill_connection_limit(&fixture).await;
+    assert!(connections.len() <= 32, "{}", connections.len());
     fixture.wait_for_rejection(RejectReason::Crowded).await;
     *fixture.node.is_member.lock() = true;
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
-    drop(crowd);
+    drop(connections);
 }
 
 /// Connects through an in-memory pipe, so that the test can pause time.
@@ -392,8 +395,8 @@ proptest! {
             drop(connection.shutdown().await);
             wait_for_close(&mut connection).await;
             // The server still serves other connections.
-            let ask = fixture.network.peer_client();
-            prop_assert!(ask.is_in_cluster(fixture.address).await.unwrap());
+            let forwarder = fixture.network.peer_client();
+            prop_assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());
             prop_assert!(fixture.tasks.stop(Duration::from_secs(5)).await);
             Ok(())
         })?;

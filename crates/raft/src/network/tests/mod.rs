@@ -256,11 +256,11 @@ impl Fixture {
 async fn listen(handler: Arc<dyn ConnectionHandler>, tasks: &Tasks) -> SocketAddr {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
-    let each = tasks.clone();
+    let spawner = tasks.clone();
     tasks.spawn(async move {
         while let Ok((mut connection, peer)) = socket.accept().await {
             let handler = Arc::clone(&handler);
-            each.spawn(async move {
+            spawner.spawn(async move {
                 if let Ok(herald_rpc::protocol::RAFT) = connection.read_u8().await {
                     handler.serve(Box::new(connection), peer).await;
                 }
@@ -418,10 +418,10 @@ async fn appends_are_pipelined_in_order() {
     fixture.node.unblocked.send_replace(false);
     let input = futures_util::stream::iter((1..=100).map(|index| entries(index..=index, 10)));
     let mut appended = client.stream_append(input, option()).await.unwrap();
-    let mut begun = fixture.node.appends_started.subscribe();
+    let mut started = fixture.node.appends_started.subscribe();
     let all = async {
         // Wait for the maximum number in flight, none of them answered.
-        drop(begun.wait_for(|count| *count == 64).await);
+        drop(started.wait_for(|count| *count == 64).await);
         fixture.node.unblocked.send_replace(true);
         std::future::pending::<()>().await;
     };
@@ -477,16 +477,16 @@ async fn blocked_appends_do_not_block_heartbeats() {
     fixture.node.unblocked.send_replace(false);
     let stuck = client.append_entries(entries(1..=1, 1_000_000), option());
     let beats = async {
-        let mut begun = fixture.node.appends_started.subscribe();
-        drop(begun.wait_for(|count| *count == 1).await);
+        let mut started = fixture.node.appends_started.subscribe();
+        drop(started.wait_for(|count| *count == 1).await);
         for _ in 0..20 {
             let input = futures_util::stream::iter([heartbeat()]);
-            let mut answers = heartbeat_client
+            let mut responses = heartbeat_client
                 .stream_append(input, option())
                 .await
                 .unwrap();
-            assert!(answers.next().await.unwrap().unwrap().is_ok());
-            assert!(answers.next().await.is_none());
+            assert!(responses.next().await.unwrap().unwrap().is_ok());
+            assert!(responses.next().await.is_none());
         }
     };
     tokio::select! {

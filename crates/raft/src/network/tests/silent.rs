@@ -83,8 +83,8 @@ async fn unacknowledged_chunk_times_out() {
     tasks.spawn(stalling_server(theirs));
     let (reading, writing) = tokio::io::split(Box::new(ours) as Box<dyn herald_rpc::IoStream>);
     let reading = FrameReader::new(reading, MAX_FRAME_BYTES);
-    let counts = NetworkMetrics::from_registry(&Metrics::new());
-    let link = Link::start(reading, writing, Purpose::Snapshot, &counts, &tasks);
+    let metrics = NetworkMetrics::from_registry(&Metrics::new());
+    let link = Link::start(reading, writing, Purpose::Snapshot, &metrics, &tasks);
     for bytes in [1_000, 5_000_000] {
         let snapshot = Snapshot {
             meta: meta(),

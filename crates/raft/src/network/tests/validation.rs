@@ -187,7 +187,7 @@ async fn response_with_an_implausible_term_is_rejected() {
 #[tokio::test]
 async fn server_far_behind_can_catch_up() {
     let (term, index) = (1 << 40, 1 << 50);
-    for (newest, term, index) in [
+    for (local, term, index) in [
         (
             LogPosition { term, index },
             term + (1 << 32),
@@ -197,7 +197,7 @@ async fn server_far_behind_can_catch_up() {
         (LogPosition::default(), term, 1 << 40),
     ] {
         let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-        *fixture.node.position.lock() = newest;
+        *fixture.node.position.lock() = local;
         let request = append_with(|request| {
             request.vote = VoteOf::<Types>::new_committed(term, LEADER);
             request.prev_log_id = Some(log_id::<Types>(term, LEADER, index));
@@ -292,13 +292,12 @@ async fn impossible_logs_are_rejected() {
 
 #[tokio::test]
 async fn membership_without_voters_is_rejected() {
-    let nobody = || Membership::<ServerId, Peer>::default();
+    let empty = || Membership::<ServerId, Peer>::default();
     let entry =
-        append_with(|request| request.entries[1].payload = EntryPayload::Membership(nobody()));
+        append_with(|request| request.entries[1].payload = EntryPayload::Membership(empty()));
     assert_rejected(Purpose::Log, vec![entry]).await;
     let mut meta = meta();
-    meta.last_membership =
-        openraft::StoredMembership::new(*meta.last_membership.log_id(), nobody());
+    meta.last_membership = openraft::StoredMembership::new(*meta.last_membership.log_id(), empty());
     let (bytes, checksum) = (0, 0);
     let end = Request::SnapshotEnd {
         vote: vote(1),
@@ -328,9 +327,9 @@ async fn sender_respects_the_item_limits() {
     let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
     assert_eq!(*fixture.node.appended.lock(), [1, 4_097, 8_193]);
-    let ask = fixture.network.peer_client();
+    let forwarder = fixture.network.peer_client();
     let commands = vec![command(1); 1_300];
-    let outcomes = ask.propose(FOLLOWER, fixture.address, commands).await;
+    let outcomes = forwarder.propose(FOLLOWER, fixture.address, commands).await;
     assert_eq!(outcomes.unwrap().len(), 1_300);
     assert_eq!(fixture.metrics.violations.get(), 0);
 }

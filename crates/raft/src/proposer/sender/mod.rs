@@ -50,14 +50,14 @@ pub(super) struct Batcher {
 /// Commands that are sent to the leader together.
 #[derive(Default)]
 struct Batch {
-    own: Vec<QueuedCommand>,
+    local: Vec<QueuedCommand>,
     forwarded: Vec<ForwardedBatch>,
 }
 
 /// The outcomes for this server's own callers.
-struct OwnOutcomes {
+struct LocalOutcomes {
     epoch: u64,
-    own: Vec<(Caller, Result<Outcome, SubmitError>)>,
+    local: Vec<(Caller, Result<Outcome, SubmitError>)>,
 }
 
 impl Batch {
@@ -66,12 +66,12 @@ impl Batch {
             .forwarded
             .iter()
             .map(|forwarded| forwarded.commands.len());
-        self.own.len() + forwarded.sum::<usize>()
+        self.local.len() + forwarded.sum::<usize>()
     }
 
     /// Drops commands whose caller has timed out, since it may have retried on another server.
     fn drop_cancelled(&mut self) {
-        self.own.retain(|queued| !queued.caller.is_cancelled());
+        self.local.retain(|queued| !queued.caller.is_cancelled());
         self.forwarded
             .retain(|forwarded| !forwarded.responder.is_closed());
     }
@@ -95,30 +95,30 @@ impl Batcher {
         mut forwarded: mpsc::Receiver<ForwardedBatch>,
     ) {
         let core = self.core.clone();
-        let (mut batches, mut committed) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut batches, mut responding) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut status = core.status.subscribe();
         let mut batch = Batch::default();
         loop {
             let can_send = self.has_capacity() && batches.len() < MAX_BATCHES;
             tokio::select! {
                 Some(finished) = batches.next() => {
-                    let finished: OwnOutcomes = finished;
+                    let finished: LocalOutcomes = finished;
                     if finished.epoch == self.epoch {
                         self.in_flight -= 1;
                     }
-                    committed.push(respond_after_apply(&core, finished.own));
+                    responding.push(respond_after_apply(&core, finished.local));
                     continue;
                 }
-                Some(()) = committed.next() => continue,
+                Some(()) = responding.next() => continue,
                 // Wake at a change of leader, so that batches stuck with the old one do not block
                 // the new one.
                 _ = status.changed() => continue,
-                count = queued.recv_many(&mut batch.own, self.max_batch_length), if can_send => {
+                count = queued.recv_many(&mut batch.local, self.max_batch_length), if can_send => {
                     if count == 0 {
                         break;
                     }
                 }
-                Some(one) = forwarded.recv(), if can_send => batch.forwarded.push(one),
+                Some(forwarded_batch) = forwarded.recv(), if can_send => batch.forwarded.push(forwarded_batch),
             }
             // Callers that were answered together return together, so let them queue first.
             tokio::task::yield_now().await;
@@ -163,7 +163,7 @@ impl Batcher {
         while batch.len() < self.max_batch_length
             && let Ok(more) = queued.try_recv()
         {
-            batch.own.push(more);
+            batch.local.push(more);
         }
     }
 }
@@ -185,29 +185,29 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
 }
 
 /// Sends a batch to the leader, and returns the outcomes of forwarded commands to their followers.
-async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
+async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes {
     let destination = core.destination();
     // Commands from a leader's duties are valid only while it leads, so they are never forwarded.
     let must_be_local = |it: &mut QueuedCommand| {
         it.caller.leader_only && !matches!(destination, Destination::Local)
     };
-    for queued in batch.own.extract_if(.., must_be_local) {
+    for queued in batch.local.extract_if(.., must_be_local) {
         queued.caller.respond(Err(SubmitError::NotLeader));
     }
     // Recorded before sending, so that a dropped batch reports an unknown outcome.
     let sent = !matches!(destination, Destination::NoLeader);
-    let mut reservations = Vec::with_capacity(batch.own.len() + batch.forwarded.len());
+    let mut reservations = Vec::with_capacity(batch.local.len() + batch.forwarded.len());
     let split = |queued: QueuedCommand| {
         reservations.push(queued.reservation);
         let mut caller = queued.caller;
         caller.sent = sent;
         (queued.command, caller)
     };
-    let (mut commands, callers): (Vec<_>, Vec<_>) = batch.own.into_iter().map(split).unzip();
-    let mut waiting = Vec::with_capacity(batch.forwarded.len());
+    let (mut commands, callers): (Vec<_>, Vec<_>) = batch.local.into_iter().map(split).unzip();
+    let mut followers = Vec::with_capacity(batch.forwarded.len());
     for forwarded in batch.forwarded {
         if matches!(destination, Destination::Local) {
-            waiting.push((forwarded.commands.len(), forwarded.responder));
+            followers.push((forwarded.commands.len(), forwarded.responder));
             commands.extend(forwarded.commands);
             reservations.push(forwarded.reservation);
         } else {
@@ -222,12 +222,12 @@ async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
     results.resize(count, Err(SubmitError::Unknown));
     let mut results = results.into_iter();
     // Results are in command order: local commands first, then each forwarded batch.
-    let own = callers.into_iter().zip(results.by_ref()).collect();
-    for (count, responder) in waiting {
+    let local = callers.into_iter().zip(results.by_ref()).collect();
+    for (count, responder) in followers {
         // The follower may have timed out.
         drop(responder.send(results.by_ref().take(count).collect()));
     }
-    OwnOutcomes { epoch, own }
+    LocalOutcomes { epoch, local }
 }
 
 async fn submit_to(

@@ -103,7 +103,7 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
     core.status = watch::channel(follower_status(2)).0;
     let status = core.status.clone();
     let (queue, waiting) = mpsc::channel(64);
-    let (_porter, forwarded) = mpsc::channel(1);
+    let (_inbox, forwarded) = mpsc::channel(1);
     let scenario = async {
         let mut outcomes = Vec::new();
         let mut push = async || {

@@ -265,7 +265,7 @@ impl SnapshotStore {
     pub(crate) fn discard(image: &SnapshotImage) {
         if let SnapshotImage::Disk(path) = image
             // Never a final name: that file has been persisted and is still needed.
-            && path.extension().is_some_and(|end| end == PARTIAL_EXTENSION)
+            && path.extension().is_some_and(|extension| extension == PARTIAL_EXTENSION)
             && path.exists()
         {
             remove(path);
@@ -321,7 +321,12 @@ fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
         let path = entry?.path();
         match parse_file_name(&path) {
             Some(position) => found.push((position, path)),
-            None if path.extension().is_some_and(|end| end == PARTIAL_EXTENSION) => remove(&path),
+            None if path
+                .extension()
+                .is_some_and(|extension| extension == PARTIAL_EXTENSION) =>
+            {
+                remove(&path)
+            }
             // Files that herald did not create are left alone.
             None => {}
         }

@@ -41,9 +41,9 @@ async fn unsupported_protocols_are_closed_and_counted() {
 
 #[tokio::test]
 async fn per_client_connection_limit_is_enforced_and_reloadable() {
-    let mut few = config();
-    few.max_conns_per_client = 2;
-    let listener = TestListener::start(few);
+    let mut limited = config();
+    limited.max_conns_per_client = 2;
+    let listener = TestListener::start(limited);
     let mut open = Vec::new();
     for _ in 0..2 {
         let mut stream = listener.connect(&[protocol::RPC]).await;
@@ -162,12 +162,12 @@ async fn responses_over_the_per_peer_quota_become_errors() {
 
 #[tokio::test]
 async fn one_peer_cannot_take_all_request_memory() {
-    let shares = MemoryBudget::per_peer(1 << 20, 1 << 19);
-    let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|it| shares.for_address(it.into()));
-    let held = first.try_reserve(128).unwrap();
+    let quotas = MemoryBudget::per_peer(1 << 20, 1 << 19);
+    let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|it| quotas.for_address(it.into()));
+    let reservation = first.try_reserve(128).unwrap();
     assert!(first.try_reserve(1).is_none());
     assert!(second.try_reserve(128).is_some());
-    drop(held);
+    drop(reservation);
     assert!(first.try_reserve(128).is_some());
 }
 
@@ -189,16 +189,16 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     listener.wait_for_parked(0).await;
     let echo = request(2, "Test.Echo", b"\x05");
     let mut sequence = 1;
-    let answer = loop {
+    let reply = loop {
         // The permit is released shortly after the call ends.
         sequence += 2;
         let call = frame(0, SYN, sequence, &echo);
         second.write_all(&call).await.unwrap();
-        let answer = next_frame(&mut second).await;
-        if answer.0 == 0 {
-            break answer;
+        let reply = next_frame(&mut second).await;
+        if reply.0 == 0 {
+            break reply;
         }
     };
     let expected = response(2, "Test.Echo", "", b"\x05");
-    assert_eq!(answer, (0, 0, sequence, expected));
+    assert_eq!(reply, (0, 0, sequence, expected));
 }

@@ -105,14 +105,14 @@ impl TestListener {
         };
         let (tasks, metrics) = (Tasks::new(), RpcMetrics::new(&Metrics::new()));
         let listener = Listener::bind(config.clone()).unwrap();
-        let (address, max_of_client) = (listener.address(), listener.max_conns_per_client());
-        let ended = listener.disconnects.clone();
+        let (address, max_conns_per_client) = (listener.address(), listener.max_conns_per_client());
+        let disconnects = listener.disconnects.clone();
         listener.start(handlers.clone(), metrics.clone(), &tasks);
         Self {
             address,
-            max_conns_per_client: max_of_client,
+            max_conns_per_client: max_conns_per_client,
             parked,
-            server: build_server(config, handlers, ended, metrics.clone(), &tasks),
+            server: build_server(config, handlers, disconnects, metrics.clone(), &tasks),
             metrics,
             tasks,
         }
@@ -126,14 +126,14 @@ impl TestListener {
 
     /// Opens an in-memory connection.
     async fn duplex(&self, first: &[u8]) -> DuplexStream {
-        let (near, far) = duplex(1 << 20);
+        let (client_end, server_end) = duplex(1 << 20);
         let server = Arc::clone(&self.server);
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
         self.tasks
-            .spawn(async move { server.serve(far, peer).await });
-        let mut near = near;
-        near.write_all(first).await.unwrap();
-        near
+            .spawn(async move { server.serve(server_end, peer).await });
+        let mut client_end = client_end;
+        client_end.write_all(first).await.unwrap();
+        client_end
     }
 
     /// Waits until `count` calls are parked.

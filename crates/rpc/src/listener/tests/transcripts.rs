@@ -69,14 +69,14 @@ async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
         }
     }
     if CONSUL_BUGS.contains(&name) {
-        let answer = loop {
+        let reply = loop {
             let frame = next_frame(&mut stream).await;
             if frame.2 == 3 {
                 break frame;
             }
         };
         let expected = response(1, "Status.Leader", "", LEADER);
-        assert_eq!(answer, (0, 0, 3, expected));
+        assert_eq!(reply, (0, 0, 3, expected));
     }
 }
 

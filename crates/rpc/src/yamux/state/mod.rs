@@ -363,12 +363,12 @@ impl MuxState {
     pub(super) fn with_stream<T>(
         &mut self,
         stream: u32,
-        act: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,
+        operation: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         let Some(entry) = self.streams.get_mut(&stream) else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
-        let result = act(entry, self.closed);
+        let result = operation(entry, self.closed);
         self.enqueue(stream);
         result
     }
@@ -385,9 +385,9 @@ impl MuxState {
         let Some(entry) = self.streams.get_mut(&stream) else {
             return;
         };
-        let released = entry.release(&mut self.wakes);
+        let action = entry.release(&mut self.wakes);
         self.handles = self.handles.saturating_sub(1);
-        match released {
+        match action {
             ReleaseAction::Reset if !self.closed => self.enqueue(stream),
             ReleaseAction::Linger if !self.closed => self.linger(stream),
             _ => self.remove(stream),

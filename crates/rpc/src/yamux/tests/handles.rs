@@ -313,8 +313,8 @@ async fn streams_are_interleaved() {
     first.write_all(&vec![1; 50_000]).await.unwrap();
     second.write_all(&vec![1; 50_000]).await.unwrap();
     let received = mux.peer.frames().await;
-    let turns: Vec<u32> = received.iter().map(|frame| frame.stream).collect();
-    assert_eq!(turns, [1, 3, 1, 3, 1, 3, 1, 3]);
+    let order: Vec<u32> = received.iter().map(|frame| frame.stream).collect();
+    assert_eq!(order, [1, 3, 1, 3, 1, 3, 1, 3]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,14 +21,14 @@ enum Action {
 /// Generates almost valid frames for a few streams.
 fn frame() -> impl Strategy<Value = Vec<u8>> {
     let length = prop_oneof![0..20_u32, Just(WINDOW), Just(WINDOW + 1), Just(u32::MAX)];
-    let one = (0..5_u8, 0..16_u16, 0..6_u32, length, 0..40_000_usize);
-    one.prop_map(|(kind, flags, stream, length, follows)| {
-        let follows = match kind {
-            DATA => follows.min(usize::try_from(length).unwrap()),
+    let fields = (0..5_u8, 0..16_u16, 0..6_u32, length, 0..40_000_usize);
+    fields.prop_map(|(kind, flags, stream, length, payload_len)| {
+        let payload_len = match kind {
+            DATA => payload_len.min(usize::try_from(length).unwrap()),
             _ => 0,
         };
         let mut bytes = header(kind, flags, stream, length);
-        bytes.extend(vec![1; follows]);
+        bytes.extend(vec![1; payload_len]);
         bytes
     })
 }
@@ -52,29 +52,31 @@ fn any_action() -> impl Strategy<Value = Action> {
 }
 
 /// Applies one action to the mux, on one of the streams in `handles`.
-fn step(state: &mut MuxState, held: &mut Vec<u32>, act: Action, choice: usize) {
+fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: usize) {
     let waker = std::task::Waker::noop();
     let cx = std::task::Context::from_waker(waker);
-    let at = choice.checked_rem(held.len());
-    let id = at.map_or(0, |at| held[at]);
-    match act {
-        Action::Open => held.extend(state.open()),
+    let at = choice.checked_rem(handles.len());
+    let id = at.map_or(0, |at| handles[at]);
+    match action {
+        Action::Open => handles.extend(state.open()),
         Action::Read(length) => {
             let mut space = vec![0; usize::from(length)];
             let mut buf = tokio::io::ReadBuf::new(&mut space);
-            let _ = state.with_stream(id, |entry, ended| entry.poll_read(&cx, &mut buf, ended));
+            let _ = state.with_stream(id, |entry, mux_closed| {
+                entry.poll_read(&cx, &mut buf, mux_closed)
+            });
         }
         Action::Write(length) => {
-            let _ = state.with_stream(id, |entry, ended| {
-                entry.poll_write(&cx, &vec![2; usize::from(length)], ended)
+            let _ = state.with_stream(id, |entry, mux_closed| {
+                entry.poll_write(&cx, &vec![2; usize::from(length)], mux_closed)
             });
         }
         Action::Shutdown => {
-            let _ = state.with_stream(id, |entry, ended| entry.poll_shutdown(&cx, ended));
+            let _ = state.with_stream(id, |entry, mux_closed| entry.poll_shutdown(&cx, mux_closed));
         }
         Action::Release => {
             if let Some(at) = at {
-                state.release(held.swap_remove(at));
+                state.release(handles.swap_remove(at));
             }
         }
         Action::WriteFrames => {
@@ -90,21 +92,21 @@ fn step(state: &mut MuxState, held: &mut Vec<u32>, act: Action, choice: usize) {
 fn run_events(side: Side, events: Vec<(Vec<u8>, Action, usize)>) {
     let mut state = MuxState::new(side);
     let mut parser = FrameParser::new();
-    let mut held = Vec::new();
+    let mut handles = Vec::new();
     let mut closed = false;
-    for (bytes, act, choice) in events {
-        if !closed && parser.feed(&bytes, &mut state, &mut held).is_err() {
+    for (bytes, action, choice) in events {
+        if !closed && parser.feed(&bytes, &mut state, &mut handles).is_err() {
             state.close();
             closed = true;
         }
-        step(&mut state, &mut held, act, choice);
+        step(&mut state, &mut handles, action, choice);
         // Each stream has two queues, and a queue at most doubles when it grows.
         let window = usize::try_from(WINDOW).unwrap();
-        let bound = 2 * (window + 65_536) * held.len() + 32_768;
+        let bound = 2 * (window + 65_536) * handles.len() + 32_768;
         assert!(state.memory() <= bound, "{} {bound}", state.memory());
     }
     // Once all handles are dropped and all frames are sent, nothing may remain.
-    for id in held {
+    for id in handles {
         state.release(id);
     }
     let mut out = Vec::new();

@@ -74,14 +74,14 @@ async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
 /// nobody reads.
 async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unread: usize) {
     let mut pair = Pair::start(connection_bytes);
-    let mut kept = Vec::new();
+    let mut unread_streams = Vec::new();
     for _ in 0..unread {
         let (mut near, far) = pair.open().await;
         pair.tasks.spawn(async move {
             // Blocks once the window is full.
             let _ = near.write_all(&vec![9; 1_000_000]).await;
         });
-        kept.push(far);
+        unread_streams.push(far);
     }
     let mut readers = Vec::new();
     for (seed, length) in lengths.iter().enumerate() {
@@ -142,8 +142,8 @@ async fn two_muxes_keep_each_other_alive() {
     let (mut near, mut far) = pair.open().await;
     tokio::time::sleep(Duration::from_secs(24 * 3_600)).await;
     near.write_all(b"still here").await.unwrap();
-    let mut heard = [0; 10];
-    far.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"still here");
+    let mut received = [0; 10];
+    far.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"still here");
     assert!(!pair.opener.is_closed());
 }

@@ -105,7 +105,7 @@ async fn flood(
     mux: &mut AcceptingMux,
     mut make: impl FnMut(u32) -> Vec<u8>,
 ) -> (usize, CloseReason) {
-    let mut taken = 0;
+    let mut accepted = 0;
     for round in 0..100_000 {
         let bytes = make(round);
         let write = mux.peer.0.write_all(&bytes);
@@ -113,16 +113,16 @@ async fn flood(
             Ok(written) => written.unwrap(),
             Err(_) => break,
         }
-        taken += bytes.len();
+        accepted += bytes.len();
     }
-    (taken, (&mut mux.end).await.unwrap())
+    (accepted, (&mut mux.end).await.unwrap())
 }
 
 #[tokio::test(start_paused = true)]
 async fn ping_flood_pauses_reading_and_times_out() {
     let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
-    let (taken, end) = flood(&mut mux, |round| header(PING, SYN, 0, round)).await;
-    assert!(taken < 64 * 1_024, "{taken}");
+    let (accepted, end) = flood(&mut mux, |round| header(PING, SYN, 0, round)).await;
+    assert!(accepted < 64 * 1_024, "{accepted}");
     assert!(mux.memory() < 64 * 1_024);
     assert!(matches!(end, CloseReason::Silent(_)), "{end}");
 }
@@ -131,8 +131,8 @@ async fn ping_flood_pauses_reading_and_times_out() {
 async fn syn_flood_pauses_reading_and_times_out() {
     let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
     let open = |round| header(UPDATE, SYN, 2 * round + 1, 0);
-    let (taken, end) = flood(&mut mux, open).await;
-    assert!(taken < 64 * 1_024, "{taken}");
+    let (accepted, end) = flood(&mut mux, open).await;
+    assert!(accepted < 64 * 1_024, "{accepted}");
     assert!(mux.streams() <= 100);
     assert!(matches!(end, CloseReason::Silent(_)), "{end}");
 }
@@ -159,12 +159,12 @@ async fn opened_and_reset_streams_do_not_accumulate() {
 async fn reused_stream_id_does_not_accumulate_state() {
     // No output is ever written, while the same stream is opened and reset repeatedly.
     let mut state = MuxState::new(Side::Accepting { max_streams: 10 });
-    let mut receiver = crate::yamux::receive::FrameParser::new();
+    let mut parser = crate::yamux::receive::FrameParser::new();
     let mut opened = Vec::new();
     for _ in 0..10_000 {
         let mut bytes = header(UPDATE, SYN, 1, 0);
         bytes.extend(header(UPDATE, RST, 1, 0));
-        receiver.feed(&bytes, &mut state, &mut opened).unwrap();
+        parser.feed(&bytes, &mut state, &mut opened).unwrap();
         for number in opened.drain(..) {
             state.release(number);
         }

@@ -44,9 +44,9 @@ impl Editor<'_> {
         let known = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, known);
         // `since` tracks the status, so a new output alone does not reset it.
-        let unchanged = old.as_ref().filter(|old| old.check.status == check.status);
+        let same_status = old.as_ref().filter(|old| old.check.status == check.status);
         let new = Arc::new(CheckEntry {
-            since: unchanged.map_or(self.changes.time, |old| old.since),
+            since: same_status.map_or(self.changes.time, |old| old.since),
             check,
             create_index: old.as_ref().map_or(self.index, |old| old.create_index),
             modify_index: self.index,
@@ -96,16 +96,17 @@ impl Editor<'_> {
         let entry = self.node_mut(node)?;
         entry.checks_index = index;
         replace_in(&mut entry.checks, old, new);
-        let own = |check: &&Arc<CheckEntry>| check.check.service_id.is_none();
-        let (own_old, own_new) = (old.filter(own), new.filter(own));
-        replace_in(&mut entry.own_checks, own_old, own_new);
+        let is_node_check = |check: &&Arc<CheckEntry>| check.check.service_id.is_none();
+        let (old_node_check, new_node_check) =
+            (old.filter(is_node_check), new.filter(is_node_check));
+        replace_in(&mut entry.own_checks, old_node_check, new_node_check);
         let instances = entry.replace_in_instances(old, new)?;
         self.touch_check_keys(node);
         // The service entries share these instances and must point to the new copies.
         for (old, new) in instances {
             self.replace_in_service(Some(&old), Some(&new), Affects::CHECKS)?;
         }
-        if own_old.is_some() || own_new.is_some() {
+        if old_node_check.is_some() || new_node_check.is_some() {
             self.own_checks_changed(node)?;
         }
         Ok(())
@@ -116,7 +117,7 @@ impl Editor<'_> {
         let entry = self.node_mut(node)?;
         let summary =
             CheckSummary::from_checks(entry.own_checks.iter().map(|ByCheckId(check)| check));
-        let seen_by_dns = entry.check_summary != summary;
+        let summary_changed = entry.check_summary != summary;
         entry.check_summary = summary;
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         let mut yielder = Yielder::default();
@@ -125,7 +126,7 @@ impl Editor<'_> {
             // Health reads include the node's checks in full, so they see every change. DNS only
             // sees the summary.
             self.touch_service(&instance.service.name, Affects::HEALTH)?;
-            if seen_by_dns {
+            if summary_changed {
                 self.mark_dirty(&instance);
             }
         }
@@ -181,7 +182,7 @@ fn with_check(
     let others = instance.checks.iter();
     let others = others.filter(|check| old.is_none_or(|old| old.check.id != check.check.id));
     let mut checks: Vec<_> = others.chain(new).cloned().collect();
-    checks.sort_unstable_by(|old_service, right| old_service.check.id.cmp(&right.check.id));
+    checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
     Arc::new(Instance {
         checks: checks.into(),
         ..instance.clone()

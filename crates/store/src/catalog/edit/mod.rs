@@ -45,8 +45,11 @@ pub(crate) struct DirtySet {
 impl DirtySet {
     pub(crate) fn extend(&mut self, other: Self) {
         self.nodes.extend(other.nodes);
-        for (service, owners) in other.instances {
-            self.instances.entry(service).or_default().extend(owners);
+        for (service, instance_keys) in other.instances {
+            self.instances
+                .entry(service)
+                .or_default()
+                .extend(instance_keys);
         }
     }
 }
@@ -171,13 +174,13 @@ impl Editor<'_> {
 
     /// Marks the DNS view of an instance as out of date.
     fn mark_dirty(&mut self, instance: &Instance) {
-        let owners = self
+        let instance_keys = self
             .changes
             .dirty
             .instances
             .entry(instance.service.name.clone());
-        let owner = (instance.node.clone(), instance.service.id.clone());
-        owners.or_default().insert(owner);
+        let instance_key = (instance.node.clone(), instance.service.id.clone());
+        instance_keys.or_default().insert(instance_key);
     }
 }
 

@@ -120,8 +120,8 @@ impl EntryDecoder {
                 self.finish_node()?;
                 self.current_node = Some(NodeBuilder::new(row));
             }
-            (NodePart::Instance(row), Some(host)) => host.add_instance(row)?,
-            (NodePart::Check(row), Some(host)) => host.add_check(row)?,
+            (NodePart::Instance(row), Some(node)) => node.add_instance(row)?,
+            (NodePart::Check(row), Some(node)) => node.add_check(row)?,
             (NodePart::Instance(_), None) => {
                 Err(InvariantViolation("an instance precedes its node"))?;
             }
@@ -132,8 +132,8 @@ impl EntryDecoder {
 
     /// Completes the current node, if there is one.
     fn finish_node(&mut self) -> Result<(), InvariantViolation> {
-        if let Some(host) = self.current_node.take() {
-            self.batch.push(Entry::Node(Box::new(host.finish()?)));
+        if let Some(node) = self.current_node.take() {
+            self.batch.push(Entry::Node(Box::new(node.finish()?)));
         }
         Ok(())
     }
@@ -167,12 +167,12 @@ impl StateBuilder {
                 self.actual.services += 1;
                 self.builder.add_service(row)?;
             }
-            Entry::Node(hosted) => {
-                let tally = hosted.totals;
+            Entry::Node(node) => {
+                let totals = node.totals;
                 self.actual.nodes += 1;
-                self.actual.instances += tally.instances;
-                self.actual.checks += tally.passing + tally.warning + tally.critical;
-                self.builder.add_node(*hosted)?;
+                self.actual.instances += totals.instances;
+                self.actual.checks += totals.passing + totals.warning + totals.critical;
+                self.builder.add_node(*node)?;
             }
         }
         Ok(())

@@ -119,10 +119,10 @@ fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
         entry, instances, ..
     } in all
     {
-        let own = instances
+        let ips = instances
             .iter()
             .filter_map(|instance| instance.service.address.ip());
-        addresses.extend(own.map(|ip| AddressEntry::new(ip, entry.name.clone())));
+        addresses.extend(ips.map(|ip| AddressEntry::new(ip, entry.name.clone())));
     }
     addresses.sort_unstable();
     addresses
@@ -131,14 +131,14 @@ fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
 impl ServiceBuilder {
     /// Counts the tags of the trailing instances. Tags that are new to the service are added to
     /// `catalog_tags`.
-    fn count_tags(&mut self, new: &mut Multiset<Arc<str>>, totals: &mut Totals) {
+    fn count_tags(&mut self, catalog_tags: &mut Multiset<Arc<str>>, totals: &mut Totals) {
         let times = std::mem::take(&mut self.uncounted);
         let Some(last) = self.instances.last().filter(|_| times > 0) else {
             return;
         };
         for tag in distinct_tags(&last.service.tags) {
             if self.entry.tags.add_times(Arc::clone(tag), times) {
-                new.add(tag.to_ascii_lowercase().into());
+                catalog_tags.add(tag.to_ascii_lowercase().into());
                 totals.count_tag(tag, true);
             }
         }

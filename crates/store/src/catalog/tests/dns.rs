@@ -38,16 +38,16 @@ fn instances_are_sorted_by_their_records() {
         ("warns", "10.0.0.5"),
     ];
     for (id, address) in instances {
-        let mut own = service(id, "web", &[], address);
+        let mut entry = service(id, "web", &[], address);
         if id == "both" {
-            own = with_tagged(own, "lan_ipv6", "2001:db8::9");
+            entry = with_tagged(entry, "lan_ipv6", "2001:db8::9");
         }
         let status = match id {
             "warns" => Status::Warning,
             _ => Status::Passing,
         };
         let checks = vec![check(id, Some(id), status)];
-        catalog.apply_ok([registration(node("n1", "10.0.0.200"), Some(own), checks)]);
+        catalog.apply_ok([registration(node("n1", "10.0.0.200"), Some(entry), checks)]);
     }
     let view = view(&catalog, "web");
     let all = &view.all;
@@ -71,8 +71,8 @@ fn instances_are_sorted_by_their_records() {
 fn excluded_instances_are_counted_once() {
     let mut catalog = TestStore::new();
     let mut register = |id: &str, address: &str, checks| {
-        let own = Some(service(id, "web", &["x"], address));
-        catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, checks)]);
+        let entry = Some(service(id, "web", &["x"], address));
+        catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
     };
     register("ok", "", vec![]);
     register(
@@ -106,9 +106,9 @@ fn excluded_instances_are_counted_once() {
 #[test]
 fn service_with_only_failing_instances_keeps_its_tags() {
     let mut catalog = TestStore::new();
-    let own = Some(service("a", "web", &["Blue"], ""));
+    let entry = Some(service("a", "web", &["Blue"], ""));
     let failing = vec![check("c", Some("a"), Status::Critical)];
-    catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, failing)]);
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, failing)]);
     let view = view(&catalog, "web");
     assert_eq!(view.tagged(b"blue").unwrap().critical, 1);
     assert!(view.tagged(b"red").is_none());
@@ -118,8 +118,8 @@ fn service_with_only_failing_instances_keeps_its_tags() {
 #[test]
 fn dotted_names_have_empty_non_terminals() {
     let mut catalog = TestStore::new();
-    let own = Some(service("a", "web", &["V1.2.b"], ""));
-    catalog.apply_ok([registration(node("Rack.A.n1", "10.0.0.1"), own, vec![])]);
+    let entry = Some(service("a", "web", &["V1.2.b"], ""));
+    catalog.apply_ok([registration(node("Rack.A.n1", "10.0.0.1"), entry, vec![])]);
     let dns = catalog.reader.dns();
     let web = view(&catalog, "web");
     for (suffix, expected) in [(&b"b"[..], true), (b"2.b", true), (b".b", false)] {
@@ -138,9 +138,9 @@ fn dotted_names_have_empty_non_terminals() {
 fn equal_addresses_count_as_duplicates() {
     let mut catalog = TestStore::new();
     let mut put = |id: &str, address: &str, status| {
-        let own = Some(service(id, "web", &[], address));
+        let entry = Some(service(id, "web", &[], address));
         let checks = vec![check(id, Some(id), status)];
-        catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, checks)]);
+        catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
         view(&catalog, "web").all.eligible(false).duplicates()
     };
     assert_eq!(put("a", "10.0.0.5", Status::Passing), 0);
@@ -215,8 +215,8 @@ fn slot_lives_until_its_name_is_removed() {
             vec![],
         ),
     ]);
-    let now = catalog.reader.dns().service(b"web").unwrap();
-    assert!(Arc::ptr_eq(&slot, &now));
+    let current = catalog.reader.dns().service(b"web").unwrap();
+    assert!(Arc::ptr_eq(&slot, &current));
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 1);
     catalog.apply_ok([deregister_service("n1", "a")]);
     assert!(slot.load().is_none());
@@ -226,16 +226,16 @@ fn slot_lives_until_its_name_is_removed() {
         Some(service("a", "web", &[], "")),
         vec![],
     )]);
-    let back = catalog.reader.dns().service(b"web").unwrap();
-    assert!(!Arc::ptr_eq(&slot, &back) && slot.load().is_none());
+    let relinked = catalog.reader.dns().service(b"web").unwrap();
+    assert!(!Arc::ptr_eq(&slot, &relinked) && slot.load().is_none());
 }
 
 #[test]
 fn output_change_publishes_no_new_view() {
     let mut catalog = TestStore::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
-    let own = Some(service("a", "web", &[], ""));
-    catalog.apply_ok([registration(node("n1", "10.0.0.1"), own, checks)]);
+    let entry = Some(service("a", "web", &[], ""));
+    catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
     let before = view(&catalog, "web");
     let mut output = check("c", Some("a"), Status::Passing);
     output.output = "other".into();
@@ -246,12 +246,13 @@ fn output_change_publishes_no_new_view() {
 #[test]
 fn node_view_has_metadata_and_tracks_node_changes() {
     let mut catalog = TestStore::new();
-    let mut own = node("N1", "10.0.0.1");
-    own.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
-    own.tagged_addresses
+    let mut entry = node("N1", "10.0.0.1");
+    entry.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
+    entry
+        .tagged_addresses
         .insert("lan_ipv6".into(), Address::from_text("2001:db8::1"));
     catalog.apply_ok([registration(
-        own,
+        entry,
         Some(service("a", "web", &[], "")),
         vec![],
     )]);
@@ -296,8 +297,8 @@ fn stable_name_is_found_while_others_churn() {
     });
     for number in 0..500 {
         let other = format!("other-{number}");
-        let own = Some(service("b", &other, &[], ""));
-        catalog.apply_ok([registration(node(&other, "10.0.0.2"), own, vec![])]);
+        let entry = Some(service("b", &other, &[], ""));
+        catalog.apply_ok([registration(node(&other, "10.0.0.2"), entry, vec![])]);
         catalog.apply_ok([deregister_node(&other)]);
     }
     stop.store(true, Ordering::Relaxed);

@@ -56,13 +56,13 @@ fn full_check() -> Check {
 fn commands() -> Vec<(&'static str, Command)> {
     let small = registration(node("n2", ""), None, Vec::new());
     let full = registration(full_node(), Some(full_service()), vec![full_check()]);
-    let own = register_on("n2", None, vec![check("serfHealth", None, Status::Passing)]);
+    let health = register_on("n2", None, vec![check("serfHealth", None, Status::Passing)]);
     let other = registration(
         node("n3", "::ffff:10.0.0.3"),
         Some(service("db", "db", &[], "")),
         vec![check("db", Some("db"), Status::Critical)],
     );
-    let gone = vec![
+    let deregistrations = vec![
         deregister_check("n3", "none"),
         deregister_service("n3", "none"),
         deregister_node("none"),
@@ -71,8 +71,8 @@ fn commands() -> Vec<(&'static str, Command)> {
     let commands = [
         ("register_full.command", vec![full]),
         ("register_small.command", vec![small]),
-        ("register_several.command", vec![own, other]),
-        ("deregister.command", gone),
+        ("register_several.command", vec![health, other]),
+        ("deregister.command", deregistrations),
         (
             "locate.command",
             vec![set_coordinate("n2", 3), set_coordinate("none", 4)],

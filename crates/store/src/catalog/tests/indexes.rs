@@ -43,9 +43,9 @@ fn catalog() -> TestStore {
     let mut catalog = TestStore::new();
     for (number, service_name) in [("1", "web"), ("2", "db")] {
         let host = node(&format!("n{number}"), &format!("10.0.0.{number}"));
-        let own = service(service_name, service_name, &["x"], "");
+        let instance = service(service_name, service_name, &["x"], "");
         let checks = vec![check(service_name, Some(service_name), Status::Passing)];
-        catalog.apply_ok([registration(host, Some(own), checks)]);
+        catalog.apply_ok([registration(host, Some(instance), checks)]);
     }
     catalog
 }
@@ -60,17 +60,17 @@ fn advanced_keys(catalog: &mut TestStore, operation: Operation) -> Vec<&'static 
         .collect();
     let index = catalog.apply_ok([operation]);
     let after = catalog.reader.state();
-    let mut moved = Vec::new();
-    for ((text, key), watcher) in keys.iter().zip(&mut watchers) {
+    let mut advanced = Vec::new();
+    for ((label, key), watcher) in keys.iter().zip(&mut watchers) {
         let (old, new) = (before.index_of(key), after.index_of(key));
-        assert!(old <= new, "{text} goes backwards");
-        assert_eq!(poll(watcher.changed()).is_ready(), old != new, "{text}");
+        assert!(old <= new, "{label} goes backwards");
+        assert_eq!(poll(watcher.changed()).is_ready(), old != new, "{label}");
         if old != new {
-            assert_eq!(new, index, "{text}");
-            moved.push(*text);
+            assert_eq!(new, index, "{label}");
+            advanced.push(*label);
         }
     }
-    moved
+    advanced
 }
 
 /// Polls once.
@@ -204,14 +204,17 @@ fn coordinate_advances_only_coordinate_indexes() {
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
     assert_eq!(entry.modify_index, Index(1));
-    let location = &state.coordinates.for_node(&name("n1")).unwrap().value;
-    assert_eq!(location.coordinate, coordinate_at(name("n1"), 2).coordinate);
+    let coordinate = &state.coordinates.for_node(&name("n1")).unwrap().value;
+    assert_eq!(
+        coordinate.coordinate,
+        coordinate_at(name("n1"), 2).coordinate
+    );
 }
 
 #[test]
 fn coordinate_is_removed_and_renamed_with_its_node() {
     let mut catalog = TestStore::new();
-    let location = |catalog: &TestStore, node: &str| {
+    let coordinate = |catalog: &TestStore, node: &str| {
         let state = catalog.reader.state();
         Some(
             state
@@ -233,7 +236,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
         None,
         vec![],
     )]);
-    assert_eq!(location(&catalog, "n2"), Some(3.0));
+    assert_eq!(coordinate(&catalog, "n2"), Some(3.0));
     for key in [
         Scope::from(Coordinates::prefix_scope("")),
         Scope::from(Coordinates::scope_of(&name("n1"))),
@@ -241,13 +244,13 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
     ] {
         assert_eq!(catalog.index(&key), renamed);
     }
-    let gone = catalog.apply_ok([deregister_node("n2")]);
+    let removed_at = catalog.apply_ok([deregister_node("n2")]);
     assert_eq!(
         catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))),
-        gone
+        removed_at
     );
     catalog.apply_ok([registration(node("n2", "10.0.0.1"), None, vec![])]);
-    assert_eq!(location(&catalog, "n2"), None);
+    assert_eq!(coordinate(&catalog, "n2"), None);
 }
 
 #[test]
@@ -262,12 +265,12 @@ fn missing_service_has_extinction_or_table_index() {
         vec![],
     )]);
     assert_eq!(catalog.index(&missing), Index(2));
-    let gone = catalog.apply_ok([deregister_service("n1", "a")]);
+    let removed_at = catalog.apply_ok([deregister_service("n1", "a")]);
     catalog.apply_ok([register_on("n1", Some(service("b", "db", &[], "")), vec![])]);
-    assert_eq!(catalog.index(&missing), gone);
+    assert_eq!(catalog.index(&missing), removed_at);
     assert_eq!(
         catalog.index(&Scope::Catalog(Key::ServiceHealth(name("web")))),
-        gone
+        removed_at
     );
 }
 

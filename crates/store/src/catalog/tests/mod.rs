@@ -46,7 +46,7 @@ impl TestStore {
     fn apply_ok<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
         match self.apply(operations.into()) {
             Outcome::Applied { index, .. } => index,
-            Outcome::Refused(refusal) => panic!("{refusal}"),
+            Outcome::Refused(error) => panic!("{error}"),
         }
     }
 

@@ -56,7 +56,7 @@ impl Model {
         let applied = operations.iter().all(|operation| match operation {
             Operation::Catalog(Change::Register(registration)) => self.register(registration),
             Operation::Catalog(Change::Deregister(target)) => self.deregister(target),
-            Operation::Coordinate(locations) => self.locate(locations),
+            Operation::Coordinate(coordinates) => self.set_coordinates(coordinates),
             Operation::Catalog(Change::CheckOwnership(name, id)) => self.owns(*id, name),
             Operation::Catalog(Change::SetUnreachable(name, unreachable)) => {
                 let entry = self.0.get_mut(name);
@@ -75,8 +75,8 @@ impl Model {
 
     fn register(&mut self, registration: &Registration) -> bool {
         let Registration { node, .. } = registration;
-        let kept = registration.skip_node_update && self.0.contains_key(&node.name);
-        if !kept && !self.put_node(node) {
+        let existing = registration.skip_node_update && self.0.contains_key(&node.name);
+        if !existing && !self.put_node(node) {
             return false;
         }
         let entry = self.0.get_mut(&node.name).unwrap();
@@ -114,10 +114,10 @@ impl Model {
             }
         }
         let from = renamed.unwrap_or_else(|| node.name.clone());
-        let kept = self.0.remove(&from);
+        let existing = self.0.remove(&from);
         self.0.remove(&node.name);
-        let kept = kept.map(|e| (e.services, e.checks, e.location, e.unreachable));
-        let (services, checks, location, unreachable) = kept.unwrap_or_default();
+        let existing = existing.map(|e| (e.services, e.checks, e.location, e.unreachable));
+        let (services, checks, location, unreachable) = existing.unwrap_or_default();
         let entry = ModelNode {
             node: node.clone(),
             services,
@@ -166,8 +166,8 @@ impl Model {
         true
     }
 
-    fn locate(&mut self, locations: &[NodeCoordinate]) -> bool {
-        for NodeCoordinate { node, coordinate } in locations {
+    fn set_coordinates(&mut self, coordinates: &[NodeCoordinate]) -> bool {
+        for NodeCoordinate { node, coordinate } in coordinates {
             if let Some(entry) = self.0.get_mut(node) {
                 entry.location = Some(*coordinate);
             }
@@ -381,14 +381,14 @@ fn check_contents(state: &State, model: &Model) {
         let text = |value: &dyn Debug| format!("{value:?}");
         assert_eq!(text(&entry.node), text(&expected.node));
         let services: Vec<_> = entry.instances().map(|i| text(&i.service)).collect();
-        let wanted: Vec<_> = expected.services.values().map(|s| text(s)).collect();
-        assert_eq!(services, wanted);
+        let expected_rows: Vec<_> = expected.services.values().map(|s| text(s)).collect();
+        assert_eq!(services, expected_rows);
         let checks: Vec<_> = entry.checks().map(|c| text(&c.check)).collect();
-        let wanted: Vec<_> = expected.checks.values().map(|c| text(c)).collect();
-        assert_eq!(checks, wanted);
+        let expected_rows: Vec<_> = expected.checks.values().map(|c| text(c)).collect();
+        assert_eq!(checks, expected_rows);
         let of_node = entry.node_checks().map(|c| text(&c.check));
-        let wanted = expected.checks.values().filter(|c| c.service_id.is_none());
-        assert!(of_node.eq(wanted.map(|c| text(c))));
+        let expected_rows = expected.checks.values().filter(|c| c.service_id.is_none());
+        assert!(of_node.eq(expected_rows.map(|c| text(c))));
         let location = state
             .coordinates
             .for_node(&entry.node.name)
@@ -398,9 +398,9 @@ fn check_contents(state: &State, model: &Model) {
         for instance in entry.instances() {
             assert!(instance.node.same_spelling(&entry.node.name));
             let id = Some(&instance.service.id);
-            let wanted = entry.checks().filter(|c| c.check.service_id.as_ref() == id);
+            let expected_rows = entry.checks().filter(|c| c.check.service_id.as_ref() == id);
             let own: Vec<_> = instance.checks.iter().map(Arc::as_ptr).collect();
-            assert_eq!(own, wanted.map(Arc::as_ptr).collect::<Vec<_>>());
+            assert_eq!(own, expected_rows.map(Arc::as_ptr).collect::<Vec<_>>());
         }
         if let Some(id) = entry.node.id {
             assert!(Arc::ptr_eq(state.catalog.node_by_id(id).unwrap(), entry));

@@ -99,8 +99,8 @@ fn name_of_live_node_cannot_be_taken() {
     let mut catalog = TestStore::new();
     let alive = vec![check("serfHealth", None, Status::Passing)];
     catalog.apply_ok([registration(node_with_id("n1", "10.0.0.1", 1), None, alive)]);
-    let thief = registration(node_with_id("N1", "10.0.0.2", 2), None, vec![]);
-    let outcome = catalog.apply(vec![thief.clone()]);
+    let impostor = registration(node_with_id("N1", "10.0.0.2", 2), None, vec![]);
+    let outcome = catalog.apply(vec![impostor.clone()]);
     assert!(matches!(
         outcome,
         Outcome::Refused(crate::StoreError::Catalog(
@@ -109,7 +109,7 @@ fn name_of_live_node_cannot_be_taken() {
     ));
     let dead = vec![check("serfHealth", None, Status::Critical)];
     catalog.apply_ok([register_on("n1", None, dead)]);
-    catalog.apply_ok([thief]);
+    catalog.apply_ok([impostor]);
     let state = catalog.reader.state();
     assert_eq!(
         state.catalog.node(&name("n1")).unwrap().node.name.as_str(),
@@ -182,10 +182,10 @@ fn check_without_its_service_rejects_the_whole_command() {
         registration(node("n2", "10.0.0.2"), None, bad),
     ]);
     let node = "n2".to_owned();
-    let refusal = CatalogError::MissingService { node };
+    let error = CatalogError::MissingService { node };
     let text = "failed inserting check: Missing service registration on node \"n2\"";
-    assert_eq!(refusal.to_string(), text);
-    assert_eq!(outcome, Outcome::Refused(refusal.into()));
+    assert_eq!(error.to_string(), text);
+    assert_eq!(outcome, Outcome::Refused(error.into()));
     let state = catalog.reader.state();
     assert_eq!(state.catalog.nodes().count(), 0);
     assert_eq!(state.applied(), Index(1));
@@ -289,8 +289,8 @@ fn reverse_lookups_find_the_first_node_then_a_service() {
     let mut catalog = TestStore::new();
     let shared = [10, 0, 0, 1].into();
     for node_name in ["n2", "n1"] {
-        let own = Some(service("a", "web", &[], "::ffff:10.0.0.7"));
-        catalog.apply_ok([registration(node(node_name, "10.0.0.1"), own, vec![])]);
+        let instance = Some(service("a", "web", &[], "::ffff:10.0.0.7"));
+        catalog.apply_ok([registration(node(node_name, "10.0.0.1"), instance, vec![])]);
     }
     let owner = |catalog: &TestStore, ip| catalog.reader.catalog().owner_of(ip);
     assert_eq!(

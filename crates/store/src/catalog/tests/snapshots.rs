@@ -19,8 +19,8 @@ fn snapshot_bytes(state: &State) -> Vec<u8> {
 
 fn restored(bytes: &[u8]) -> State {
     let state = read(&mut &bytes[..]).unwrap();
-    let alone = read_single_threaded(&mut &bytes[..]).unwrap();
-    assert_eq!(state.digest(), alone.digest());
+    let single_threaded = read_single_threaded(&mut &bytes[..]).unwrap();
+    assert_eq!(state.digest(), single_threaded.digest());
     state
 }
 
@@ -63,19 +63,19 @@ proptest! {
     fn log_and_snapshot_produce_the_same_state(
         log in any_log(),
         cut in any::<prop::sample::Index>(),
-        behind in any::<prop::sample::Index>(),
+        lag in any::<prop::sample::Index>(),
     ) {
         let cut = cut.index(log.len() + 1);
-        let behind = behind.index(cut + 1);
-        let mut whole = TestStore::new();
-        apply_all(&mut whole, &log[..cut]);
-        let written = snapshot_bytes(&whole.reader.state());
+        let lag = lag.index(cut + 1);
+        let mut original = TestStore::new();
+        apply_all(&mut original, &log[..cut]);
+        let written = snapshot_bytes(&original.reader.state());
         // Install once into an empty store, and once into a store that has a prefix of the log.
-        for start in [0, behind] {
+        for start in [0, lag] {
             let mut other = TestStore::new();
             apply_all(&mut other, &log[..start]);
             other.writer.install(restored(&written)).unwrap();
-            assert_same(&whole, &other);
+            assert_same(&original, &other);
             prop_assert_eq!(&snapshot_bytes(&other.reader.state()), &written);
             let mut rest = TestStore::new();
             apply_all(&mut rest, &log);
@@ -91,10 +91,10 @@ proptest! {
         length in 1..20_usize,
     ) {
         let cut = cut.index(log.len() + 1);
-        let mut whole = TestStore::new();
-        apply_all(&mut whole, &log[..cut]);
-        let snapshot = restored(&snapshot_bytes(&whole.reader.state()));
-        apply_all(&mut whole, &log[cut..]);
+        let mut original = TestStore::new();
+        apply_all(&mut original, &log[..cut]);
+        let snapshot = restored(&snapshot_bytes(&original.reader.state()));
+        apply_all(&mut original, &log[cut..]);
         let (writer, reader) = open_server();
         let mut recovery = writer.recover(snapshot).unwrap();
         for operations in log[cut..].chunks(length) {
@@ -109,11 +109,11 @@ proptest! {
             prop_assert_eq!(reader.catalog().node_count(), 0);
         }
         let mut started = TestStore { writer: recovery.finish(), reader };
-        assert_same(&whole, &started);
+        assert_same(&original, &started);
         // The recovered store keeps working like any other.
-        apply_all(&mut whole, &log);
+        apply_all(&mut original, &log);
         apply_all(&mut started, &log);
-        assert_same(&whole, &started);
+        assert_same(&original, &started);
     }
 
     #[test]
@@ -220,20 +220,20 @@ fn bytes_after_the_end_are_left_to_the_caller() {
 
 #[test]
 fn errors_say_what_is_wrong() {
-    let whole = snapshot_bytes(&web().reader.state());
+    let original = snapshot_bytes(&web().reader.state());
     let error = |bytes: &[u8]| read(&mut &bytes[..]).unwrap_err();
     assert!(matches!(error(b"PK"), SnapshotError::NotASnapshot));
     assert!(matches!(error(&[b'x'; 100]), SnapshotError::NotASnapshot));
-    let cut = error(&whole[..whole.len() - 1]).to_string();
+    let cut = error(&original[..original.len() - 1]).to_string();
     assert_eq!(
         cut,
-        format!("the snapshot is cut off after {} bytes", whole.len() - 1)
+        format!("the snapshot is cut off after {} bytes", original.len() - 1)
     );
     // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
-    let cut = error(&whole[..whole.len() - 17]);
+    let cut = error(&original[..original.len() - 17]);
     assert!(matches!(cut, SnapshotError::Truncated { .. }), "{cut}");
     let change = |position: usize, byte: u8| {
-        let mut changed = whole.clone();
+        let mut changed = original.clone();
         changed[position] = byte;
         fix_checksums(&mut changed);
         error(&changed)
@@ -253,7 +253,7 @@ fn errors_say_what_is_wrong() {
         newer,
         "the snapshot needs a later release of herald: version of a section (2)"
     );
-    let mut damaged = whole.clone();
+    let mut damaged = original.clone();
     damaged[20] ^= 1;
     let damaged = error(&damaged).to_string();
     assert!(
@@ -261,7 +261,7 @@ fn errors_say_what_is_wrong() {
         "{damaged}"
     );
     // The last byte before the checksum is the number of checks.
-    let less = change(whole.len() - 5, 1).to_string();
+    let less = change(original.len() - 5, 1).to_string();
     assert_eq!(
         less,
         "the snapshot contradicts itself: its entries do not match the counts at its end"
@@ -334,7 +334,7 @@ fn cached_slots_see_an_installed_snapshot() {
     catalog.writer.install(restored(&old)).unwrap();
     let (reader, dns) = (catalog.reader.clone(), catalog.reader.dns());
     let slot = dns.service(b"web").unwrap();
-    let (gone, snapshot) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
+    let (removed, snapshot) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
     let view = snapshot.load().clone().unwrap();
     catalog.writer.install(restored(&new)).unwrap();
 
@@ -354,7 +354,7 @@ fn cached_slots_see_an_installed_snapshot() {
         .collect();
     assert_eq!(nodes, [name::<NodeName>("n2")]);
     // A removed name is empty and unlinked; an added name is linked.
-    assert!(gone.load().is_none());
+    assert!(removed.load().is_none());
     assert!(dns.node(b"n1").is_none());
     assert!(dns.service(b"db").unwrap().load().is_some());
     // Unchanged views were not rebuilt.

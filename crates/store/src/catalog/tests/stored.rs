@@ -64,7 +64,12 @@ fn any_service() -> impl Strategy<Value = Service> {
     let tagged = btree_map(any_boxed(), tagged, 0..3);
     let names = (any_name(), any_name(), vec(any_text(), 0..4));
     let weights = prop_oneof![Just((1, 1)), any::<(u16, u16)>()];
-    let rest = (weights, any::<bool>(), option::of(tagged), any_rest());
+    let rest = (
+        weights,
+        any::<bool>(),
+        option::of(tagged),
+        any_passthrough(),
+    );
     (names, any_address(), any::<u16>(), any_meta(), rest).prop_map(
         |((id, name, tags), address, port, meta, rest)| Service {
             id,
@@ -84,7 +89,7 @@ fn any_service() -> impl Strategy<Value = Service> {
     )
 }
 
-fn any_rest() -> impl Strategy<Value = Option<PassthroughFields>> {
+fn any_passthrough() -> impl Strategy<Value = Option<PassthroughFields>> {
     vec(any::<u8>(), 0..5).prop_map(PassthroughFields::new)
 }
 
@@ -128,7 +133,7 @@ fn any_check() -> impl Strategy<Value = Check> {
     let texts = (any_boxed(), any_boxed(), any_boxed());
     let definition = option::of(any_definition().prop_map(Box::new));
     let names = (any_name(), option::of(any_name()));
-    let definition = (definition, any_rest());
+    let definition = (definition, any_passthrough());
     (names, texts, status, check_type, definition).prop_map(
         |(
             (id, service_id),
@@ -150,7 +155,7 @@ fn any_check() -> impl Strategy<Value = Check> {
     )
 }
 
-fn any_location() -> impl Strategy<Value = NodeCoordinate> {
+fn any_coordinate() -> impl Strategy<Value = NodeCoordinate> {
     (any_name(), any::<[f64; 8]>(), any::<[f64; 3]>()).prop_map(
         |(node, vector, [error, adjustment, height])| NodeCoordinate {
             node,
@@ -191,7 +196,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         3 => register,
         1 => any_deregistration().prop_map(|what| Operation::Catalog(Change::Deregister(what))),
-        1 => vec(any_location(), 0..3).prop_map(Operation::Coordinate),
+        1 => vec(any_coordinate(), 0..3).prop_map(Operation::Coordinate),
         1 => (any_name(), any::<u128>())
             .prop_map(|(node, id)| Operation::Catalog(Change::CheckOwnership(node, NodeId::from_u128(id)))),
     ]
@@ -298,11 +303,15 @@ fn flip_is_detected(bytes: &[u8], position: usize, bit: u8) -> bool {
 
 #[test]
 fn every_truncation_and_flipped_bit_is_an_error() {
-    let own = service("web-1", "web", &["t"], "10.0.0.1");
+    let instance = service("web-1", "web", &["t"], "10.0.0.1");
     let checks = vec![check("c", Some("web-1"), Status::Passing)];
     let bytes = encode(&Command {
         request: 7,
-        operations: vec![registration(node_with_id("n1", "", 1), Some(own), checks)],
+        operations: vec![registration(
+            node_with_id("n1", "", 1),
+            Some(instance),
+            checks,
+        )],
     });
     for position in 0..bytes.len() {
         assert!(decode(&bytes[..position]).is_err(), "{position} bytes");

@@ -57,7 +57,7 @@ async fn updates_match_the_recordings() {
         }
         match fixture.call(&call.method, &call.request).await {
             Ok(response) => assert_eq!((response, ""), (call.response, &*call.error)),
-            Err(fault) => assert_eq!(fault, ServiceError::Method(call.error)),
+            Err(error) => assert_eq!(error, ServiceError::Method(call.error)),
         }
         compared += 1;
     }
@@ -123,7 +123,7 @@ async fn recorded_requests_round_trip() {
 #[tokio::test]
 async fn update_is_visible_within_a_period() {
     let fixture = Fixture::new().await;
-    let api = &fixture.methods.api;
+    let api = &fixture.service.api;
     api.start_coordinate_writer(
         std::time::Duration::from_millis(10),
         &herald_base::metrics::Metrics::new(),
@@ -210,8 +210,8 @@ async fn filter_is_rejected() {
         ..DatacenterRequest::default()
     });
     for method in ["Coordinate.ListNodes", "Coordinate.Node"] {
-        let fault = fixture.call(method, &request).await.unwrap_err();
-        assert!(matches!(fault, ServiceError::Method(_)), "{fault:?}");
+        let error = fixture.call(method, &request).await.unwrap_err();
+        assert!(matches!(error, ServiceError::Method(_)), "{error:?}");
     }
 }
 
@@ -222,7 +222,7 @@ async fn blocking_query_wakes_only_for_its_node() {
         register(&fixture, node).await;
         set_coordinate(&fixture, node, &(&Coordinate::ORIGIN).into()).await;
     }
-    let index = fixture.methods.api.reader().applied().0;
+    let index = fixture.service.api.reader().applied().0;
     let request = NodeRequest {
         datacenter: "dc1".into(),
         node: "b".into(),
@@ -296,17 +296,21 @@ fn servers_are_grouped_by_datacenter_without_the_suffix() {
         member("untagged.dc2", None, MemberStatus::Alive),
     ];
     let coordinate_of = |name: &str| (name != "silent.dc3").then_some(Coordinate::ORIGIN);
-    let shown = by_datacenter(&known, &members, coordinate_of);
-    let shown: Vec<_> = shown
+    let datacenters = by_datacenter(&known, &members, coordinate_of);
+    let datacenters: Vec<_> = datacenters
         .iter()
-        .map(|one| {
-            let nodes: Vec<_> = one.servers.iter().map(|it| it.node.as_str()).collect();
-            (one.datacenter.as_str(), nodes.join(" "))
+        .map(|datacenter| {
+            let nodes: Vec<_> = datacenter
+                .servers
+                .iter()
+                .map(|it| it.node.as_str())
+                .collect();
+            (datacenter.datacenter.as_str(), nodes.join(" "))
         })
         .collect();
     let expected = [("dc1", ""), ("dc3", ""), ("dc2", "a b odd")];
     assert_eq!(
-        shown,
+        datacenters,
         expected.map(|(name, nodes)| (name, nodes.to_owned()))
     );
 }

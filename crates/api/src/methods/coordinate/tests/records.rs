@@ -82,14 +82,14 @@ fn invalid_update_is_rejected() {
         node: "".into(),
         ..valid_update()
     };
-    assert_eq!(no_node.validate(), Err(LocationError::NoNode));
+    assert_eq!(no_node.validate(), Err(CoordinateUpdateError::NoNode));
     let bad_datacenter = CoordinateUpdate {
         datacenter: "a.b".into(),
         ..valid_update()
     };
     assert_eq!(
         bad_datacenter.validate(),
-        Err(LocationError::NoPathToDatacenter)
+        Err(CoordinateUpdateError::NoPathToDatacenter)
     );
     let segment = CoordinateUpdate {
         segment: "x".repeat(100).into(),
@@ -98,13 +98,13 @@ fn invalid_update_is_rejected() {
     let truncated = "x".repeat(MAX_SEGMENT_CHARS);
     assert_eq!(
         segment.validate(),
-        Err(LocationError::Segment { segment: truncated })
+        Err(CoordinateUpdateError::Segment { segment: truncated })
     );
     let without = CoordinateUpdate {
         coordinate: None,
         ..valid_update()
     };
-    assert_eq!(without.validate(), Err(LocationError::NoCoordinate));
+    assert_eq!(without.validate(), Err(CoordinateUpdateError::NoCoordinate));
     let dimensions = CoordinateError::Dimensions;
     for count in [0, Coordinate::DIMENSIONS - 1, Coordinate::DIMENSIONS + 1] {
         let other =

@@ -19,10 +19,10 @@ async fn key_list_matches_the_recordings() {
     let calls = calls("Internal.KeyringOperation");
     assert_eq!(calls.len(), 2);
     for call in &calls {
-        let answer = fixture.call(&call.method, &call.request).await.unwrap();
+        let response = fixture.call(&call.method, &call.request).await.unwrap();
         // Go writes map keys in random order.
         let expected = sorted(from_msgpack(&call.response));
-        assert_eq!(answer, to_msgpack(&expected));
+        assert_eq!(response, to_msgpack(&expected));
         assert_eq!(to_msgpack(&expected).len(), call.response.len());
     }
 }
@@ -44,7 +44,7 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
         reply
             .responses
             .iter()
-            .map(|one| one.wan)
+            .map(|response| response.wan)
             .collect::<Vec<_>>()
     };
     let list = || keyring_request("list", "");
@@ -117,8 +117,8 @@ async fn invalid_keyring_request_is_rejected_up_front() {
         (change, local),
     ] {
         let body = to_msgpack(&request);
-        let fault = fixture.call("Internal.KeyringOperation", &body).await;
-        assert_eq!(fault, Err(ServiceError::Method(text.to_owned())));
+        let result = fixture.call("Internal.KeyringOperation", &body).await;
+        assert_eq!(result, Err(ServiceError::Method(text.to_owned())));
     }
 }
 
@@ -133,8 +133,8 @@ async fn keyring_operations_require_a_verified_certificate() {
         ("remove", key),
     ] {
         let body = to_msgpack(&keyring_request(operation, key));
-        let answered = fixture.call_as(false, "Internal.KeyringOperation", &body);
-        let Err(ServiceError::Method(text)) = answered.await else {
+        let pending = fixture.call_as(false, "Internal.KeyringOperation", &body);
+        let Err(ServiceError::Method(text)) = pending.await else {
             panic!("{operation} was executed");
         };
         assert!(text.contains("verify_incoming"), "{text}");

@@ -106,16 +106,16 @@ async fn node_info_matches_the_recordings() {
     for (suffix, id, index) in nodes {
         let fixture = Fixture::new().await;
         // Pad with other writes, so that the indexes match the recorded ones.
-        while fixture.methods.api.reader().applied().0 < index - 1 {
+        while fixture.service.api.reader().applied().0 < index - 1 {
             register(&fixture, bare("other")).await;
         }
         let stored = register(&fixture, registration(suffix, id)).await;
         assert_eq!(stored, index);
         let name = format!("rc-a-{suffix}");
         let calls = calls("Internal.NodeInfo");
-        let shows =
+        let is_for_node =
             |call: &&RecordedCall| from_msgpack::<NodeRequest<'_>>(&call.request).node == name;
-        let call = calls.iter().find(shows).unwrap();
+        let call = calls.iter().find(is_for_node).unwrap();
         let response = fixture.call(&call.method, &call.request).await.unwrap();
         // The recorded client sent nil for the service's tagged addresses. Agents send an empty map
         // and compare it with what they read back, so herald returns an empty map.
@@ -286,8 +286,8 @@ async fn filters_exclude_rows() {
             to_msgpack(&services_request(0, "==")),
         ),
     ] {
-        let fault = fixture.call(method, &request).await.unwrap_err();
-        assert!(matches!(fault, ServiceError::Method(_)), "{fault:?}");
+        let error = fixture.call(method, &request).await.unwrap_err();
+        assert!(matches!(error, ServiceError::Method(_)), "{error:?}");
     }
 }
 
@@ -304,7 +304,7 @@ async fn dumps_wake_for_nodes_services_and_checks() {
     failed.checks[0].status = Status::Critical;
     changes.push(failed);
     for change in changes {
-        let index = fixture.methods.api.reader().applied().0.max(1);
+        let index = fixture.service.api.reader().applied().0.max(1);
         let node_dump = nodes_request(index, "");
         let service_dump = services_request(index, "");
         let mut node_dump = pin!(fixture.call_ok("Internal.NodeDump", &node_dump));
@@ -327,7 +327,7 @@ async fn node_info_wakes_only_for_its_own_node() {
     for node in ["a", "b"] {
         register(&fixture, full(node)).await;
     }
-    let index = fixture.methods.api.reader().applied().0;
+    let index = fixture.service.api.reader().applied().0;
     let request = node_request("b", index);
     let mut reading = pin!(fixture.call_ok("Internal.NodeInfo", &request));
     assert!(is_pending_after_poll(reading.as_mut()).await);
@@ -353,9 +353,9 @@ async fn reads_and_events_require_a_known_datacenter() {
         });
         for method in ["EventFire", "NodeInfo", "NodeDump", "ServiceDump"] {
             let method = format!("Internal.{method}");
-            let fault = fixture.call(&method, &request).await.unwrap_err();
+            let error = fixture.call(&method, &request).await.unwrap_err();
             assert_eq!(
-                fault,
+                error,
                 ServiceError::Method("No path to datacenter".to_owned())
             );
         }
@@ -365,7 +365,7 @@ async fn reads_and_events_require_a_known_datacenter() {
 #[tokio::test]
 async fn event_is_broadcast_unchanged_with_the_recorded_response() {
     let fixture = Fixture::new().await;
-    let mut events = fixture.methods.membership.lan.subscribe_events();
+    let mut events = fixture.service.membership.lan.subscribe_events();
     let calls = calls("Internal.EventFire");
     assert_eq!(calls.len(), 3);
     for call in &calls {
@@ -437,7 +437,7 @@ proptest! {
             let wait = std::time::Duration::from_secs(2);
             match tokio::time::timeout(wait, response).await {
                 Ok(Ok(response)) => Reader::new(&response).skip().unwrap(),
-                Ok(Err(fault)) => assert!(fault.to_string().len() < 1_000, "{fault}"),
+                Ok(Err(error)) => assert!(error.to_string().len() < 1_000, "{error}"),
                 Err(_) => {
                     let options: QueryOptions<'_> = from_msgpack(&body);
                     assert!(options.min_query_index > 0, "{} waits", call.method);

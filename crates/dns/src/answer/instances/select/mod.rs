@@ -395,13 +395,13 @@ impl<'v, 't> Selection<'v, 't> {
         &self,
         number: usize,
         limit: usize,
-        at: impl Fn(usize) -> usize,
+        index_at: impl Fn(usize) -> usize,
     ) -> usize {
         let Some(instance) = self.instance(number) else {
             return 0;
         };
         let equal = |step: usize| {
-            let other = self.instance(at(step));
+            let other = self.instance(index_at(step));
             other.is_some_and(|other| is_same_run(self.kind, instance, other))
         };
         // Most runs are short, so doubling finds a bound sooner than bisecting the whole range.
@@ -459,10 +459,10 @@ impl<'v> Iterator for Selection<'v, '_> {
 /// as does everything between them.
 fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) -> bool {
     // A run ends where the family or health changes, because the instances are grouped by those.
-    let alike = instance.family() == other.family()
+    let same_group = instance.family() == other.family()
         && instance.warning == other.warning
         && instance.v4 == other.v4;
-    alike
+    same_group
         && match kind {
             RecordKind::V4 => true,
             RecordKind::V6 => instance.v6 == other.v6,

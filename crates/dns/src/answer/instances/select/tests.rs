@@ -18,9 +18,9 @@ fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
     fixture
 }
 
-fn with_eligible<R>(fixture: &Fixture, then: impl FnOnce(&Eligible) -> R) -> R {
+fn with_eligible<R>(fixture: &Fixture, action: impl FnOnce(&Eligible) -> R) -> R {
     let slot = fixture.sources.catalog.dns().service(b"web").unwrap();
-    then(slot.load().as_ref().unwrap().all.eligible(false))
+    action(slot.load().as_ref().unwrap().all.eligible(false))
 }
 
 /// Draws all instances, and returns the method used and the addresses in order.
@@ -36,9 +36,9 @@ fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (DrawMetho
         &mut scratch,
         random,
     );
-    let order = selection.method;
+    let method = selection.method;
     (
-        order,
+        method,
         selection.filter_map(|(_, view)| view.any()).collect(),
     )
 }
@@ -55,8 +55,8 @@ fn every_method_draws_each_instance_once() {
     ] {
         let fixture = service(0..instances);
         with_eligible(&fixture, |eligible| {
-            let (order, drawn) = draw(eligible, capacity, &mut random);
-            assert_eq!(order, expected);
+            let (method, drawn) = draw(eligible, capacity, &mut random);
+            assert_eq!(method, expected);
             assert_eq!(drawn.len(), instances);
             assert_eq!(drawn.iter().collect::<BTreeSet<_>>().len(), instances);
         });
@@ -75,8 +75,8 @@ fn duplicate_records_are_drawn_once() {
     }
     with_eligible(&fixture, |eligible| {
         for (capacity, expected) in [(3, DrawMethod::Few), (4000, DrawMethod::Runs)] {
-            let (order, drawn) = draw(eligible, capacity, &mut random);
-            assert_eq!(order, expected);
+            let (method, drawn) = draw(eligible, capacity, &mut random);
+            assert_eq!(method, expected);
             assert_eq!(drawn.len(), 60);
             assert_eq!(drawn.iter().collect::<BTreeSet<_>>().len(), 60);
         }

@@ -47,7 +47,7 @@ fn spring_cloud_consul_registers_with_an_http_check() {
     let [check] = &definition.checks[..] else {
         panic!("{:?}", definition.checks);
     };
-    assert_eq!(check.mechanism.check_type(), CheckType::Http);
+    assert_eq!(check.kind.check_type(), CheckType::Http);
     assert_eq!(check.deregister_critical_service_after, Some(seconds(90)));
     assert_eq!(definition.service.meta.get("secure"), Some("false"));
 }
@@ -56,7 +56,7 @@ fn spring_cloud_consul_registers_with_an_http_check() {
 fn spring_cloud_consul_registers_with_a_ttl_check() {
     let definition =
         service(r#"{"ID":"app","Name":"app","Check":{"TTL":"30s","Status":null}}"#).unwrap();
-    assert_eq!(definition.checks[0].mechanism, CheckKind::Ttl(seconds(30)));
+    assert_eq!(definition.checks[0].kind, CheckKind::Ttl(seconds(30)));
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn python_consul_sends_lowercase_keys() {
         panic!("{:?}", definition.checks);
     };
     assert_eq!(ttl.id.as_ref().unwrap().as_str(), "b1");
-    assert_eq!(ttl.mechanism, CheckKind::Ttl(seconds(20)));
-    assert_eq!(http.mechanism.check_type(), CheckType::Http);
+    assert_eq!(ttl.kind, CheckKind::Ttl(seconds(20)));
+    assert_eq!(http.kind.check_type(), CheckType::Http);
 }
 
 #[test]
@@ -101,20 +101,23 @@ fn every_check_field_is_accepted_in_every_spelling() {
         let fields = CHECK_FIELDS.iter();
         let fields = fields.map(|(name, value)| format!("\"{}\":{value}", spell(name)));
         let fields = fields.collect::<Vec<_>>().join(",");
-        let alone = check(&format!("{{{fields}}}")).unwrap();
-        let own = service(&format!(r#"{{"Name":"web","Check":{{{fields}}}}}"#)).unwrap();
-        let [own] = &own.checks[..] else {
-            panic!("{own:?}");
+        let standalone = check(&format!("{{{fields}}}")).unwrap();
+        let embedded = service(&format!(r#"{{"Name":"web","Check":{{{fields}}}}}"#)).unwrap();
+        let [embedded] = &embedded.checks[..] else {
+            panic!("{embedded:?}");
         };
-        let CheckKind::Http(_, http) = &own.mechanism else {
-            panic!("{own:?}");
+        let CheckKind::Http(_, http) = &embedded.kind else {
+            panic!("{embedded:?}");
         };
         assert!(http.disable_redirects && http.tls_skip_verify);
         assert_eq!((&*http.tls_server_name, &*http.method), ("x", "PUT"));
-        assert_eq!(alone.mechanism, own.mechanism);
-        assert_eq!(alone.service_id.unwrap().as_str(), "web");
+        assert_eq!(standalone.kind, embedded.kind);
+        assert_eq!(standalone.service_id.unwrap().as_str(), "web");
         assert_eq!(
-            (own.success_before_passing, own.failures_before_warning),
+            (
+                embedded.success_before_passing,
+                embedded.failures_before_warning
+            ),
             (2, 2)
         );
     }
@@ -172,14 +175,14 @@ fn snake_case_is_accepted_as_in_consul() {
         r#"{"name":"a","script_args":["x"],"interval":"1s","docker_container_id":"c",
             "tls_skip_verify":true,"service_id":"s"}"#,
     );
-    assert_eq!(docker.unwrap().mechanism.check_type(), CheckType::Docker);
+    assert_eq!(docker.unwrap().kind.check_type(), CheckType::Docker);
 }
 
 #[test]
 fn tls_defaults_on_for_h2ping_and_off_for_grpc() {
     let tls = |fields: &str| {
         let body = format!(r#"{{"name":"a","interval":"1s",{fields}}}"#);
-        match check(&body).unwrap().mechanism {
+        match check(&body).unwrap().kind {
             CheckKind::H2Ping { tls, .. } | CheckKind::Grpc { tls, .. } => tls,
             other => panic!("{other:?}"),
         }
@@ -204,7 +207,7 @@ fn checks_list_precedes_single_check() {
     let ttls: Vec<_> = definition
         .checks
         .iter()
-        .filter_map(|check| check.mechanism.ttl())
+        .filter_map(|check| check.kind.ttl())
         .collect();
     assert_eq!(ttls, [seconds(2), seconds(1)]);
 }
@@ -342,14 +345,14 @@ fn invalid_service_checks_are_rejected() {
 #[test]
 fn http_check_without_scheme_is_rejected_with_suggestion() {
     let body = |url| format!(r#"{{"Name":"a","Check":{{"HTTP":"{url}","Interval":"1s"}}}}"#);
-    for (url, meant) in [
+    for (url, suggestion) in [
         ("localhost:80/health", "http://localhost:80/health"),
         ("10.0.0.1", "http://10.0.0.1"),
         ("user:secret@a:80/b@c", "http://a:80/b@c"),
         ("tcp://a:80", "http://a:80"),
     ] {
         let text = "Invalid check: HTTP must begin with http:// or https://, as in";
-        assert_rejected(&[(&body(url), &format!("{text} \"{meant}\""))]);
+        assert_rejected(&[(&body(url), &format!("{text} \"{suggestion}\""))]);
     }
     for url in ["http://a", "HTTPS://a/b", "/health", " http://a/"] {
         assert!(service(&body(url)).is_ok(), "{url}");
