@@ -10,14 +10,14 @@ use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
 use herald_dns::{
     Datacenters, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources,
-    Transport, UpstreamFacts,
+    Transport, UpstreamResults,
 };
 
 static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
     let defaults = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
     let mut other = defaults.clone();
     other.alt_domain = Some("alt.example".to_owned());
-    other.static_origins = vec!["static.example".to_owned()];
+    other.static_zones = vec!["static.example".to_owned()];
     other.reverse_zones = vec!["10.in-addr.arpa".to_owned()];
     other.recursors.addresses = vec!["192.0.2.53:53".parse().unwrap()];
     other.transfer.notify = vec!["127.0.0.1:53".parse().unwrap()];
@@ -32,7 +32,7 @@ static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
             settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
             freshness: Arc::new(Freshness::fresh()),
             unencodable: Default::default(),
-            reminders: None,
+            partial_log: None,
         }
     })
 });
@@ -57,7 +57,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
     let mut reply = responder.handle(&received, &mut buffer);
     if reply == Reply::Slow {
-        reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamFacts::default());
+        reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamResults::default());
     }
 
     let is_query = query.len() >= 12 && query[2] & 0x80 == 0;

@@ -33,10 +33,10 @@ fn evaluate<R: Row>(text: &str, row: &R) {
     let Ok(filter) = Filter::parse(text, R::KIND) else {
         return;
     };
-    let matches = filter.takes(row);
+    let matches = filter.matches(row);
     // The negation adds two levels, which must not exceed the limit.
     if text.matches('(').count() + text.matches("not").count() + 2 < MAX_NESTING {
         let negation = Filter::parse(&format!("not ({text})"), R::KIND).unwrap();
-        assert_ne!(negation.takes(row), matches);
+        assert_ne!(negation.matches(row), matches);
     }
 }

@@ -10,10 +10,12 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 
 use herald_gossip::actions::Actions;
-use herald_gossip::admission::Open;
+use herald_gossip::admission::AdmitAll;
 use herald_gossip::keyring::{Key, Keyring};
-use herald_gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
-use herald_gossip::wire::{Assembler, Codec, Message, Settings, StreamMessage, seal_stream};
+use herald_gossip::serf::{self, Input, LocalNode, SavedState, Serf, Tags};
+use herald_gossip::wire::{
+    Assembler, Message, PacketCodec, StreamMessage, WireSettings, seal_stream,
+};
 use herald_gossip::{swim, tags};
 
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), 8301);
@@ -24,24 +26,33 @@ static KEYRING: LazyLock<Arc<Keyring>> =
 
 thread_local! {
     // Creating a codec takes longer than most inputs do.
-    static CODECS: RefCell<[Codec; 2]> = RefCell::new([false, true].map(|labelled| {
-        Codec::new(settings(labelled), Arc::new(ArcSwapOption::new(Some(KEYRING.clone()))))
+    static CODECS: RefCell<[PacketCodec; 2]> = RefCell::new([false, true].map(|labelled| {
+        PacketCodec::new(settings(labelled), Arc::new(ArcSwapOption::new(Some(KEYRING.clone()))))
     }));
 }
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    let own = Own {
+    let own = LocalNode {
         // The test vectors often name this node, so their messages concern the receiver.
         name: "s2".into(),
         address: ([127, 0, 0, 1], 8301).into(),
         tags: Tags::new(),
     };
     let (serf, swim, saved) = (
-        serf::Config::default(),
-        swim::Config::lan(),
+        serf::SerfConfig::default(),
+        swim::SwimConfig::lan(),
         SavedState::default(),
     );
-    let mut pool = Serf::new(serf, swim, own, Arc::new(Open), &saved, 1, Duration::ZERO).unwrap();
+    let mut pool = Serf::new(
+        serf,
+        swim,
+        own,
+        Arc::new(AdmitAll),
+        &saved,
+        1,
+        Duration::ZERO,
+    )
+    .unwrap();
     let mut actions = Actions::new();
     let mut deliver = |input: Input<'_>| drop(pool.handle(Duration::ZERO, input, &mut actions));
 
@@ -55,7 +66,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         drop(pool.handle(pool.deadline(), input, &mut actions));
     }
     for member in pool.members() {
-        drop(tags::Server::of(&member));
+        drop(tags::Server::from_member(&member));
     }
     let mut state = Vec::new();
     pool.write_push_pull(false, true, &mut state);
@@ -66,8 +77,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
-fn settings(labelled: bool) -> Settings {
-    Settings {
+fn settings(labelled: bool) -> WireSettings {
+    WireSettings {
         label: if labelled { "blue" } else { "" }.as_bytes().into(),
         compress: true,
         // The fuzzer cannot encrypt, so accept plain input too.
@@ -76,7 +87,7 @@ fn settings(labelled: bool) -> Settings {
     }
 }
 
-fn packet(input: &[u8], codec: &mut Codec, deliver: &mut dyn FnMut(Input<'_>)) {
+fn packet(input: &[u8], codec: &mut PacketCodec, deliver: &mut dyn FnMut(Input<'_>)) {
     let mut last = Vec::new();
     let _ = codec.open(input, &mut |message| {
         last.clear();
@@ -95,7 +106,7 @@ fn packet(input: &[u8], codec: &mut Codec, deliver: &mut dyn FnMut(Input<'_>)) {
     }
 }
 
-fn stream(input: &[u8], settings: &Settings, deliver: &mut dyn FnMut(Input<'_>)) {
+fn stream(input: &[u8], settings: &WireSettings, deliver: &mut dyn FnMut(Input<'_>)) {
     let content = assemble([input], settings);
     assert_eq!(assemble(input.chunks(3), settings), content);
     let Some(Ok(message)) = content.as_deref().map(StreamMessage::decode) else {
@@ -108,7 +119,7 @@ fn stream(input: &[u8], settings: &Settings, deliver: &mut dyn FnMut(Input<'_>))
         assert_eq!(assemble([&sealed[..]], settings), Some(encoded));
     }
     if let StreamMessage::PushPull(remote) = message {
-        deliver(Input::Exchanged {
+        deliver(Input::PushPull {
             from: PEER,
             remote,
             ignore_old: false,
@@ -116,7 +127,10 @@ fn stream(input: &[u8], settings: &Settings, deliver: &mut dyn FnMut(Input<'_>))
     }
 }
 
-fn assemble<'a>(parts: impl IntoIterator<Item = &'a [u8]>, settings: &Settings) -> Option<Vec<u8>> {
+fn assemble<'a>(
+    parts: impl IntoIterator<Item = &'a [u8]>,
+    settings: &WireSettings,
+) -> Option<Vec<u8>> {
     let mut assembler = Assembler::new(settings.clone(), Some(&KEYRING));
     let mut parts = parts.into_iter();
     parts.find_map(|part| Some(assembler.push(part).ok()??.to_vec()))

@@ -42,9 +42,9 @@ fn copy(value: &[u8], writer: &mut Writer<'_>) {
     } else if let Ok(count) = map.map() {
         writer.map(count);
         (0..2 * count).for_each(|_| copy(map.raw().unwrap(), writer));
-    } else if let Ok(text) = reader().text() {
-        writer.text(text);
-    } else if let Ok(bytes) = reader().octets() {
+    } else if let Ok(text) = reader().string() {
+        writer.string(text);
+    } else if let Ok(bytes) = reader().bytes() {
         writer.bytes(bytes);
     } else if let Ok(number) = reader().signed() {
         writer.signed(number);

@@ -50,7 +50,7 @@ fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Ope
             weights: Default::default(),
             enable_tag_override: false,
             tagged_addresses: Some(Box::new([("wan".into(), wan)].into())),
-            rest: None,
+            passthrough: None,
         }),
         checks: vec![Check {
             id: id.parse().unwrap(),
@@ -61,7 +61,7 @@ fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Ope
             service_id: Some(id.parse().unwrap()),
             check_type: CheckType::Ttl,
             definition: None,
-            rest: None,
+            passthrough: None,
         }],
     }))
 }

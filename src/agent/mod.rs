@@ -31,6 +31,8 @@
 //! stops them without a leave, for a restart.
 //!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
+//!
+//! Long, since the start order and its errors are best read in one place.
 
 mod banner;
 mod client;

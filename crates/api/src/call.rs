@@ -1,5 +1,7 @@
 //! The path that every method takes: route by datacenter, authorize, ensure consistency, block,
 //! read, redact.
+//!
+//! Long, since reads, writes and lookups share these steps and must keep them in the same order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

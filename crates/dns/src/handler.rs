@@ -7,6 +7,9 @@ use crate::config::settings::Settings;
 use crate::upstream::{LookupMiss, UpstreamResults};
 pub use herald_client::Transport;
 
+/// Maximum size of a datagram, query or answer.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535;
+
 /// A received query, which occupies the first `length` bytes of the buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceivedQuery {

@@ -151,7 +151,7 @@ pub mod fuzz {
     ];
 
     fn write_request<M: Write>(bytes: &[u8]) -> Option<Vec<u8>> {
-        Some(M::new(decode(bytes).ok()?).ok()?.request())
+        Some(M::new(decode(bytes).ok()?).ok()?.encode_request())
     }
 
     fn read_request<M: Read>(bytes: &[u8]) -> Option<Vec<u8>> {
@@ -160,7 +160,7 @@ pub mod fuzz {
     }
 
     fn response<M: Read>(bytes: &[u8]) -> Option<Vec<u8>> {
-        let rows = Vec::<M::Row<'_>>::read(&mut answer_field(bytes, M::FIELD).ok()?).ok()?;
+        let rows = Vec::<M::Row<'_>>::read(&mut response_field(bytes, M::FIELD).ok()?).ok()?;
         // A client agent passes the rows on as JSON.
         drop(serde_json::to_vec(&rows));
         let mut out = Vec::new();

@@ -18,6 +18,7 @@ pub(crate) mod prepared;
 pub(crate) mod query_name;
 pub(crate) mod records;
 mod remote;
+mod staleness;
 pub(crate) mod state;
 
 use std::sync::Arc;
@@ -33,12 +34,13 @@ use self::partial_log::PartialAnswerLog;
 use self::prepared::PreparedQuestion;
 use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
-use self::state::{CatalogMode, ClientKind, Context, Outcome, WhenEmpty, WorkerState};
+use self::staleness::Staleness;
+use self::state::{ClientKind, Context, Outcome, WhenEmpty, WorkerState};
 use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::freshness::Freshness;
 use crate::upstream::remote_dc::{Datacenters, RemoteStates};
-use crate::upstream::{LeaderSync, LookupMiss, UpstreamResults};
+use crate::upstream::{LookupMiss, UpstreamResults};
 use crate::wire::compress::NameParts;
 use crate::wire::edns::{EdeCode, EdeText, Edns};
 use crate::wire::encode::{Rcode, ResponseHeader, rtype};
@@ -486,51 +488,4 @@ impl Exchange<'_> {
         };
         Reply::Send(length)
     }
-
-    /// Decides whether memory is fresh enough to answer from. On a client agent with stale data, it
-    /// restricts `state` to the names that a server has confirmed for this query.
-    fn staleness(&self, state: &mut WorkerState, is_static: bool) -> Staleness {
-        if !self.freshness.is_loaded() {
-            return Staleness::NotReady;
-        }
-        if self.freshness.is_leader() {
-            return Staleness::Usable(Duration::ZERO);
-        }
-        let age = self.freshness.age();
-        let allowed = self.settings.allow_stale;
-        if is_static || (allowed && age <= self.settings.max_stale) {
-            return Staleness::Usable(age);
-        }
-        match self.results.map(|results| results.leader) {
-            None => Staleness::NeedsLeader,
-            Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
-            // A server holds the whole catalog, so one catch-up with the leader refreshes every
-            // name.
-            Some(LeaderSync::NotAttempted) if state.catalog_mode == CatalogMode::Complete => {
-                state.query.miss = Some(LookupMiss::Freshness);
-                Staleness::NeedsLeader
-            }
-            Some(LeaderSync::NotAttempted) => {
-                state.catalog_mode = CatalogMode::Outdated;
-                Staleness::Usable(Duration::ZERO)
-            }
-            // With `allow_stale`, an answer older than `max_stale` is still better than none.
-            Some(LeaderSync::Unreachable) if allowed => Staleness::Usable(age),
-            Some(LeaderSync::Unreachable) => {
-                Staleness::Unusable(Outcome::failed(EdeCode::NoReachableAuthority))
-            }
-        }
-    }
-}
-
-/// Whether this server's memory is fresh enough to answer from.
-enum Staleness {
-    /// No state is loaded yet.
-    NotReady,
-    /// Memory is usable, and has this age.
-    Usable(Duration),
-    /// The slow path must catch up with the leader first.
-    NeedsLeader,
-    /// Memory is too stale, and the query fails with this outcome.
-    Unusable(Outcome),
 }

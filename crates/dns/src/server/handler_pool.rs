@@ -1,6 +1,6 @@
 //! A pool of handlers and buffers, for queries that are answered outside the worker threads.
 
-use super::udp::batch::MAX_MESSAGE_BYTES;
+use crate::handler::MAX_MESSAGE_BYTES;
 use crate::handler::{Handler, HandlerFactory, QuerySummary, ReceivedQuery, Reply};
 use crate::upstream::{LookupMiss, UpstreamResults};
 use parking_lot::Mutex;

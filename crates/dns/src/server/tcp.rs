@@ -31,7 +31,7 @@ use super::config::TcpLimits;
 use super::handler_pool::HandlerPool;
 use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
-use super::udp::batch::MAX_MESSAGE_BYTES;
+use crate::handler::MAX_MESSAGE_BYTES;
 use crate::handler::{Handler, ReceivedQuery, Reply, Transport};
 use crate::wire::encode::rtype;
 use crate::wire::question::HEADER_BYTES;

@@ -9,6 +9,8 @@
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
 //! **Invariant**: nothing is acknowledged before it is durable.
+//!
+//! Long, since the queue and the thread that drains it share one lock and its invariants.
 
 use std::io;
 use std::ops::Range;

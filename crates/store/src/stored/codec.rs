@@ -6,6 +6,8 @@
 //! - A record is prefixed with its length and has its fields in a fixed order. Trailing fields with
 //!   default values are omitted, so a record written before a field existed decodes with that
 //!   field's default. Bytes after the last known field come from a later release.
+//!
+//! Long, since each decoder stands beside its encoder.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,6 +2,8 @@
 //!
 //! An exact match with a registration wins. Failing that, the lookup tries the names that clients
 //! derive from a service name on their own.
+//!
+//! Long, since the fallbacks are only correct in this order.
 
 use std::net::IpAddr;
 use std::ops::Range;

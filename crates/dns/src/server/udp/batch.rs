@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use memmap2::MmapMut;
 
+use crate::handler::MAX_MESSAGE_BYTES;
 use crate::server::socket::LocalAddress;
 
 /// Maximum number of datagrams per system call.
 pub(crate) const BATCH_SIZE: usize = 32;
-
-/// Maximum size of a datagram, query or answer.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535;
 
 /// Distance between slots. It is a few cache lines more than a power of two, so that the starts of
 /// the slots do not compete for the same cache sets.

@@ -3,6 +3,8 @@
 //!
 //! Duplicate records are drawn only once: drawing an instance removes all that would produce the
 //! same record. Those are adjacent, so they are removed as one interval.
+//!
+//! Long, since the ways of drawing share one scratch space.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};

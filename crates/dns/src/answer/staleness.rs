@@ -1,0 +1,58 @@
+//! Decides whether memory is fresh enough to answer from.
+
+use std::time::Duration;
+
+use super::Exchange;
+use super::state::{CatalogMode, Outcome, WorkerState};
+use crate::upstream::{LeaderSync, LookupMiss};
+use crate::wire::edns::EdeCode;
+
+/// Whether this server's memory is fresh enough to answer from.
+pub(super) enum Staleness {
+    /// No state is loaded yet.
+    NotReady,
+    /// Memory is usable, and has this age.
+    Usable(Duration),
+    /// The slow path must catch up with the leader first.
+    NeedsLeader,
+    /// Memory is too stale, and the query fails with this outcome.
+    Unusable(Outcome),
+}
+
+impl Exchange<'_> {
+    /// Decides whether memory is fresh enough to answer from. On a client agent with stale data, it
+    /// restricts `state` to the names that a server has confirmed for this query.
+    #[inline]
+    pub(super) fn staleness(&self, state: &mut WorkerState, is_static: bool) -> Staleness {
+        if !self.freshness.is_loaded() {
+            return Staleness::NotReady;
+        }
+        if self.freshness.is_leader() {
+            return Staleness::Usable(Duration::ZERO);
+        }
+        let age = self.freshness.age();
+        let allowed = self.settings.allow_stale;
+        if is_static || (allowed && age <= self.settings.max_stale) {
+            return Staleness::Usable(age);
+        }
+        match self.results.map(|results| results.leader) {
+            None => Staleness::NeedsLeader,
+            Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
+            // A server holds the whole catalog, so one catch-up with the leader refreshes every
+            // name.
+            Some(LeaderSync::NotAttempted) if state.catalog_mode == CatalogMode::Complete => {
+                state.query.miss = Some(LookupMiss::Freshness);
+                Staleness::NeedsLeader
+            }
+            Some(LeaderSync::NotAttempted) => {
+                state.catalog_mode = CatalogMode::Outdated;
+                Staleness::Usable(Duration::ZERO)
+            }
+            // With `allow_stale`, an answer older than `max_stale` is still better than none.
+            Some(LeaderSync::Unreachable) if allowed => Staleness::Usable(age),
+            Some(LeaderSync::Unreachable) => {
+                Staleness::Unusable(Outcome::failed(EdeCode::NoReachableAuthority))
+            }
+        }
+    }
+}
