@@ -1,5 +1,5 @@
 //! The client agent's access to shared state: the servers of its datacenter, as known to gossip,
-//! and views of the names that DNS is asked for. A server tracks the other servers in the same way,
+//! and views of the names queried over DNS. A server tracks the other servers in the same way,
 //! to have them confirm a drain.
 
 use std::net::SocketAddr;

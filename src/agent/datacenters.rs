@@ -1,5 +1,5 @@
-//! Feeds DNS the datacenters of the WAN pool, and tells that pool which servers belong to this
-//! cluster.
+//! Keeps the DNS server's datacenter list in sync with the WAN pool, and informs the pool which
+//! servers belong to this cluster.
 
 use herald_api::Api;
 use herald_base::task::Tasks;
@@ -22,12 +22,13 @@ pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, task
 }
 
 /// Makes the WAN pool reject servers that claim this datacenter's name but are in neither the LAN
-/// pool nor the cluster.
+/// pool nor the Raft configuration.
 pub(super) fn reject_name_conflicts(rules: &WanAdmission, lan: &Pool, raft: &Raft) {
     let (lan, raft) = (lan.clone(), raft.clone());
-    rules.set_cluster_filter(move |node| {
+    rules.set_foreign_server_predicate(move |node| {
         let status = raft.status();
-        // A server without a cluster cannot tell which servers are foreign, so it rejects none.
+        // A server without a cluster cannot determine which servers are foreign, so it rejects
+        // none.
         status.is_initialized()
             && !status.servers.iter().any(|server| server.peer.name == node)
             && !lan.members().iter().any(|member| member.name == node)

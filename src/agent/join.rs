@@ -68,8 +68,8 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
 /// success, joins again whenever no server is known: the servers may have been replaced by others
 /// that the list resolves to.
 ///
-/// A server joins the WAN pool only once it is in a cluster. Before that it cannot tell its own
-/// datacenter from another of the same name.
+/// A server joins the WAN pool only once it is in a cluster. Before that it cannot distinguish its
+/// own datacenter from another of the same name.
 pub(super) fn spawn_retry_join(
     config: &Config,
     (membership, raft): (&Membership, Option<&Raft>),

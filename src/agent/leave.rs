@@ -136,7 +136,7 @@ impl LeaveCoordinator {
     }
 
     /// Gives up leadership, then leaves the WAN pool, then the LAN pool, so that a peer that still
-    /// knows this agent in its datacenter can be asked about it. Finally waits for the other
+    /// knows this agent in its datacenter can be queried about it. Finally waits for the other
     /// servers to remove it from the cluster, for which they may need its vote.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {

@@ -115,8 +115,8 @@ pub(super) fn start_reachability(
 }
 
 /// Tags this server in its pools once its Raft has stopped, since it stays alive in gossip and no
-/// agent could tell otherwise. `tasks` must stop before Raft's, or a normal shutdown would set the
-/// tag.
+/// agent could otherwise detect it. `tasks` must stop before Raft's, or a normal shutdown would set
+/// the tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let (Membership { lan, wan }, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {

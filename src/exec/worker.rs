@@ -215,7 +215,8 @@ impl Worker {
     }
 }
 
-/// Starts a job's program. The returned script file, if any, must be kept until the program exits.
+/// Starts a job's program. The returned script file, if any, must not be dropped until the program
+/// exits.
 fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
     let script = job.script.as_deref().map(ScriptFile::write).transpose();
     let script = script.map_err(|error| format!("cannot write the script: {error}"))?;

@@ -1,4 +1,4 @@
-//! Generates the reference of metrics from what a server and a client agent register.
+//! Generates the metrics reference page from what a server and a client agent register.
 
 use std::collections::BTreeMap;
 

@@ -71,7 +71,7 @@ impl Caches {
         if let Some(min_index) = min_index {
             let change = async {
                 // The view may lag behind the caller's index. If it does not catch up, the servers'
-                // indexes were reset, and the caller must be told.
+                // indexes were reset, and the caller must be notified.
                 if timeout(
                     FUTURE_INDEX_WAIT,
                     versions.wait_for(|version| version.index >= min_index),

@@ -172,7 +172,7 @@ fn encode_request(operation: &KeyOperation, options: KeyQueryOptions) -> Vec<u8>
         KeyOperation::Remove(key) => ("remove", key),
     };
     encode(&KeyringRequest {
-        // Tells the remote server to query only its own LAN pool.
+        // Instructs the remote server to query only its own LAN pool.
         forwarded: true,
         key: BASE64.encode(key).into(),
         operation: name.into(),

@@ -28,7 +28,7 @@ pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool)
     network
 }
 
-/// Wrongly marks each live client unreachable in turn. Returns how long each mark lasted.
+/// Wrongly marks each live client unreachable in turn. Returns how long each stayed marked.
 pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>, String> {
     for client in SERVERS..network.len() {
         let (node, reachable) = (name_of(client), false);

@@ -164,7 +164,7 @@ impl Keyring {
     pub fn load(path: &Path) -> Result<Self, LoadError> {
         let mut text = String::new();
         let file = File::open(path).map_err(LoadError::Read)?;
-        // Allow one extra byte to tell a file at the limit from one beyond it.
+        // Allow one extra byte to distinguish a file at the limit from one beyond it.
         let mut file = file.take(MAX_FILE_BYTES + 1);
         file.read_to_string(&mut text).map_err(LoadError::Read)?;
         if file.limit() == 0 {

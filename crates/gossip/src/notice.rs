@@ -110,7 +110,7 @@ pub struct QueryId {
     pub id: u32,
 }
 
-/// The operation that a key query asks for.
+/// The operation that a key query requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyOperation {
     /// Add a key.

@@ -123,7 +123,8 @@ impl From<RemoteError> for ApiError {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             // No server could handle the call just now, so a retry may succeed.
             RemoteError::Unavailable(_) => Self::internal(text).with_retry_after(),
-            // Consul agents also return 500 here, since they cannot tell whose fault it is.
+            // Consul agents also return 500 here, since they cannot distinguish client errors from
+            // server errors.
             RemoteError::Rejected(_)
             | RemoteError::Full(_)
             | RemoteError::NameTaken(_)

@@ -31,7 +31,7 @@ pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) 
 }
 
 /// Removes the consistency header, which some endpoint groups do not send.
-pub(crate) fn without_consistency(mut response: Response) -> Response {
+pub(crate) fn without_consistency_header(mut response: Response) -> Response {
     response.headers_mut().remove(CONSISTENCY);
     response
 }

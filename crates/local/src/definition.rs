@@ -24,8 +24,8 @@ pub struct ServiceDefinition {
 pub struct CheckDefinition {
     /// The check ID. A service check without one gets `service:<id>`, or `service:<id>:1`, `:2` …
     /// if the registration has several checks. A standalone check defaults to its name. For a
-    /// registered check, this is the ID that it asked for if another service's check has taken
-    /// that.
+    /// registered check, this is the ID that it requested, if another service's check has taken
+    /// that ID.
     pub id: Option<CheckId>,
     /// A human-readable name. For a service check it defaults to `Service '<name>' check`.
     pub name: Box<str>,

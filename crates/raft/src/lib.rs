@@ -384,7 +384,8 @@ impl Raft {
         self.node.core.contacts()
     }
 
-    /// Makes this server report from now on, when the leader asks, that it is leaving permanently.
+    /// Makes this server report from now on, when the leader queries it, that it is leaving
+    /// permanently.
     pub fn announce_leave(&self) {
         self.node.core.leaving.store(true, Ordering::Relaxed);
     }

@@ -4,7 +4,7 @@
 //! That server continues alone, as a cluster with a new id, and the others join it as new servers.
 //! Keeping more than one log would gain nothing: the surviving log with the highest last term, and
 //! then the highest index, has every committed entry that any of them has. It would also be unsafe:
-//! each log would end in a hand-made entry, so Raft could not tell which of them is missing
+//! each log would end in a hand-made entry, so Raft could not determine which of them is missing
 //! entries.
 //!
 //! **Invariant**: the new cluster and a server with its old log reject each other, so the old

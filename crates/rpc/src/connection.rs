@@ -147,7 +147,7 @@ impl Server {
             }
             protocol::CONSUL_RAFT => return Err(RejectReason::ForeignRaft),
             protocol::SUBSCRIBE => {
-                // The agent only sees a closed connection, so tell the operator which setting to
+                // The agent only sees a closed connection, so log which setting the operator must
                 // change.
                 self.warn_subscribe_unsupported(peer);
                 return Err(RejectReason::Subscribe);

@@ -142,7 +142,7 @@ impl CallServer {
                         }
                     }
                 }
-                // The header was valid, so the caller can still be told what was wrong.
+                // The header was valid, so the caller can still be sent the error.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
             // After an invalid body, the start of the next request cannot be found.

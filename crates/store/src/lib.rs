@@ -181,7 +181,8 @@ impl Scope {
 }
 
 impl Operation {
-    /// Returns the operation's kind, which tells a server whether it can apply the operation.
+    /// Returns the operation's kind, from which a server determines whether it can apply the
+    /// operation.
     pub fn kind(&self) -> u16 {
         match self {
             Self::Catalog(operation) => operation.kind(),

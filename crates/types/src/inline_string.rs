@@ -16,7 +16,7 @@ impl<const N: usize> InlineString<N> {
             bytes: [0; N],
             length: 0,
         };
-        // An error only means that the buffer is full. What was written so far is kept.
+        // An error only means that the buffer is full. What was written so far is preserved.
         let _ = text.write_fmt(arguments);
         text
     }

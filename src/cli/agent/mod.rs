@@ -146,7 +146,7 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
     Ok(settings)
 }
 
-/// Runs an agent until it is told to stop, and returns the exit code.
+/// Runs an agent until shutdown is requested, and returns the exit code.
 async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Result<u8> {
     // Install the handlers first, so that no signal is lost during startup.
     let mut signals = Signals::listen().context("cannot listen for signals")?;

@@ -182,7 +182,7 @@ impl Lock {
         &self,
         blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Vec<Entry>>, RequestError> {
-        // A semaphore also needs the contender keys, to tell which holders are alive.
+        // A semaphore also needs the contender keys, to determine which holders are alive.
         if self.limit > 1 {
             return self.kv.list(&self.directory, blocking).await;
         }

@@ -43,7 +43,8 @@ impl SyntaxError {
 /// A token of the filter grammar.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Token {
-    /// Words joined by dots or with quoted keys in brackets: a selector, a keyword or a bare value.
+    /// A word followed by any number of `.word` or `["key"]` parts: a selector, a keyword or a bare
+    /// value.
     Path {
         parts: Vec<String>,
         /// Whether the path uses brackets, in which case it cannot be a value.
@@ -209,7 +210,8 @@ impl<'a> Lexer<'a> {
 
     /// Reads the escape whose backslash is at `position`.
     fn escape(&mut self, position: Position) -> Result<char, SyntaxError> {
-        // These are Go's escapes. The numeric ones yield the number of hex digits that follow.
+        // These are Go's escapes. For `\x`, `\u` and `\U`, the match gives the number of hex digits
+        // to read.
         let digits = match self.bump() {
             Some(ch @ ('"' | '\\')) => return Ok(ch),
             Some('a') => return Ok('\x07'),

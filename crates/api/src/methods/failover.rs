@@ -1,4 +1,5 @@
-//! `Internal.Failovers`: tells client agents which services fail over, and to which datacenters.
+//! `Internal.Failovers`: lists the services that fail over, and their target datacenters, for
+//! client agents.
 
 use std::time::Duration;
 

@@ -17,8 +17,8 @@ use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, St
 pub struct ServiceNodes {
     service: ServiceSelector,
     /// Whether the caller is a herald agent. If so, instances on unreachable nodes are returned
-    /// with a mark, and each instance with the time of its fault. Other callers get those instances
-    /// only if no other instance is passing.
+    /// flagged as unreachable, and each instance with the time of its fault. Other callers get
+    /// those instances only if no other instance is passing.
     marks_unreachable: bool,
 }
 

@@ -251,7 +251,7 @@ impl Views {
         self.send_request(key, RequestKind::Watched).await
     }
 
-    /// Asks the leader whether a name exists, with a read that starts after this call.
+    /// Checks with the leader whether a name exists, with a read that starts after this call.
     ///
     /// # Errors
     /// [`ViewError`].

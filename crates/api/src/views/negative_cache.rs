@@ -64,7 +64,7 @@ impl NegativeCache {
     pub(super) fn put(&mut self, key: ViewKey, now: Instant) {
         self.sweep(now);
         let expiry = now + self.ttl;
-        // A second queue entry with the same expiry could not be told from the first.
+        // A second queue entry with the same expiry would be indistinguishable from the first.
         if self.expiries.get(&key) == Some(&expiry) {
             return;
         }

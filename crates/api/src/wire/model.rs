@@ -1,4 +1,4 @@
-//! Converts rows to catalog entries.
+//! Converts Consul's wire structs (rows) to herald's catalog types.
 //!
 //! A row with an invalid name or status yields no entry. Other out-of-range values become their
 //! defaults, so that rows from other servers are tolerated; `validate` rejects such values in
@@ -16,7 +16,7 @@ use herald_types::{
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{HealthCheck, HealthCheckDefinition, Map, Node, NodeService, Text};
 
-/// A well-formed registration with invalid content. No state changed.
+/// Why a registration that decoded correctly was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// `Node` is missing.
@@ -83,10 +83,10 @@ impl NodeService<'_> {
     /// # Errors
     /// [`NameError`] if the service name or ID is invalid.
     pub fn into_model(self) -> Result<Service, NameError> {
-        // With `EnableTagOverride` the tags are always returned as a list, so this need not be
-        // recorded.
+        // With `EnableTagOverride` the tags are always returned as a list, so there is no need to
+        // record that they were empty rather than nil.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
-        // The model cannot tell empty from nil, but agents do; record which one was sent.
+        // The model cannot distinguish empty from nil, but agents do; record which one was sent.
         let passthrough = ServicePassthrough {
             connect: self.connect,
             kind: self.kind,

@@ -24,8 +24,8 @@ pub(super) fn store(name: &str, socket: BorrowedFd<'_>) {
     warn_if_unsupported("storing sockets in systemd", stored);
 }
 
-/// Tells the manager to close its copies of the sockets called `name`, and waits until their ports
-/// are free.
+/// Instructs the manager to close its copies of the sockets called `name`, and waits until their
+/// ports are free.
 pub(super) fn release(name: &str) {
     let released = notify(&[FdStoreRemove, FdName(name)]).and_then(|()| barrier());
     warn_if_unsupported("releasing sockets in systemd", released);

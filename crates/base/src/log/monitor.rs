@@ -1,8 +1,8 @@
 //! Streams the log to listeners, each with its own level and format.
 //!
-//! **Invariant**: logging never blocks on a listener. A slow listener loses lines and is told how
-//! many.
-//! **Invariant**: without listeners, an event below the agent's own log level costs nothing extra.
+//! **Invariant**: logging never blocks on a listener. A slow listener loses lines and is notified
+//! of how many it lost. **Invariant**: without listeners, an event below the agent's own log level
+//! costs nothing extra.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -174,7 +174,7 @@ impl Drop for Listener {
     }
 }
 
-/// Formats the notice that tells a listener how many lines it missed.
+/// Formats the notice that reports how many lines a listener missed.
 fn gap_notice(dropped: u64, format: Format) -> String {
     let event = Event {
         time: Utc::new(clock::since_epoch()),

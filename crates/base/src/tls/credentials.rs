@@ -32,15 +32,15 @@ pub enum CredentialsError {
     /// The key does not match the certificate.
     #[error("key {} does not belong to certificate {}", key.display(), certificate.display())]
     Mismatch {
-        /// File of the certificate.
+        /// Path to the certificate file.
         certificate: PathBuf,
-        /// File of the key.
+        /// Path to the key file.
         key: PathBuf,
     },
     /// Certificate or key cannot be used.
     #[error("certificate {}: {source}", path.display())]
     Certificate {
-        /// File of the certificate.
+        /// Path to the certificate file.
         path: PathBuf,
         /// What is wrong.
         #[source]

@@ -2,7 +2,7 @@
 //! parameters of one query ([`Context`]), and its result ([`Outcome`]).
 //!
 //! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that
-//! `answer` asks a server before it reports the name as missing.
+//! `answer` queries a server before it reports the name as missing.
 
 use std::net::IpAddr;
 use std::str::FromStr;

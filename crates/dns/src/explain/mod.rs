@@ -5,7 +5,7 @@
 //! catalog's state and views why each instance is included or excluded. This is not on the hot
 //! path: it allocates, and scans all instances of a service.
 //!
-//! **Invariant**: no decision is reimplemented here if the answering code can be asked for it. A
+//! **Invariant**: no decision is reimplemented here if the answering code exposes it. A
 //! catalog change during an explanation shows up as an inconsistency between its parts, never as a
 //! failure.
 

@@ -342,7 +342,7 @@ fn missing_service(
     let (service, tags) = lookup::split_service_name(name, labels);
     let service = lossy_string(service);
     let tags: Vec<String> = tags().into_iter().map(lossy_string).collect();
-    // The name failed to match, so tell an unknown service apart from unknown tags.
+    // The name failed to match, so distinguish an unknown service from unknown tags.
     let found = service.parse().ok().and_then(|name| state.service(&name));
     let Some(entry) = found else {
         let meaning = format!("no service named {service:?} is registered");

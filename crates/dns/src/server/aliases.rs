@@ -18,7 +18,7 @@ use hickory_proto::rr::{Name, Record, RecordType};
 
 use herald_base::clock;
 
-use super::handler_pool::MemorySource;
+use super::handler_pool::InMemoryResolver;
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::handler::{ReceivedQuery, Reply};
 use crate::recursors::Recursors;
@@ -39,7 +39,7 @@ const MAX_ALIASES: usize = 32;
 
 /// Resolves the alias chain of one query, using every source of answers.
 pub(crate) struct AliasResolver<'a> {
-    pub(crate) memory: &'a dyn MemorySource,
+    pub(crate) memory: &'a dyn InMemoryResolver,
     pub(crate) freshness: &'a Freshness,
     pub(crate) upstream: &'a Upstream,
     pub(crate) datacenters: &'a Datacenters,

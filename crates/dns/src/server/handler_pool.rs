@@ -12,7 +12,7 @@ pub(crate) struct HandlerPool<H> {
     free: Mutex<Vec<PooledHandler<H>>>,
 }
 
-/// A handler and the buffer that it answers in.
+/// A handler and the buffer it writes its response to.
 struct PooledHandler<H> {
     handler: H,
     buffer: Vec<u8>,
@@ -58,9 +58,9 @@ impl<H: Handler> HandlerPool<H> {
 }
 
 /// Answers queries from this agent's memory.
-pub trait MemorySource: Send + Sync {
-    /// Returns the next step, its message and a summary of the query, or `None` if there is no
-    /// reply.
+pub trait InMemoryResolver: Send + Sync {
+    /// Returns what to do next with the query, the DNS message that action needs, and a query
+    /// summary; or `None` if the query gets no response.
     ///
     /// # Errors
     /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.
@@ -72,7 +72,7 @@ pub trait MemorySource: Send + Sync {
     ) -> Result<Option<(Reply, Vec<u8>, QuerySummary)>, LookupMiss>;
 }
 
-impl<H: Handler> MemorySource for HandlerPool<H> {
+impl<H: Handler> InMemoryResolver for HandlerPool<H> {
     fn answer(
         &self,
         query: &[u8],

@@ -28,7 +28,7 @@ use herald_store as store;
 
 use super::aliases::AliasResolver;
 use super::config::SlowPathConfig;
-use super::handler_pool::MemorySource;
+use super::handler_pool::InMemoryResolver;
 use super::metrics::{DnsMetrics, RowCounter};
 use super::socket::{DnsSocket, LocalAddress};
 use crate::config::options::Options;
@@ -112,7 +112,7 @@ impl SlowPathSources {
     /// Performs a [`Reply::Forward`] or [`Reply::Alias`] step, and returns the complete answer.
     pub async fn complete(
         &self,
-        memory: &dyn MemorySource,
+        memory: &dyn InMemoryResolver,
         step: Reply,
         message: &[u8],
         received: &ReceivedQuery,
@@ -170,7 +170,7 @@ impl From<StaticZones> for SlowPathSources {
 /// The state shared by the pool's tasks.
 struct Pool {
     sources: Arc<SlowPathSources>,
-    memory: Arc<dyn MemorySource>,
+    memory: Arc<dyn InMemoryResolver>,
     capacity: SlowPathLimits,
     concurrency: Semaphore,
     deadline: Duration,
@@ -183,7 +183,7 @@ impl SlowPath {
     pub(crate) fn start(
         limits: &SlowPathConfig,
         sources: SlowPathSources,
-        memory: Arc<dyn MemorySource>,
+        memory: Arc<dyn InMemoryResolver>,
         metrics: Arc<DnsMetrics>,
         tasks: &Tasks,
     ) -> Self {

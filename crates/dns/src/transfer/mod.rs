@@ -190,8 +190,8 @@ impl Primary {
             {
                 Plan::Transfer(Some(secondary_serial))
             }
-            // RFC 1995 §2: the SOA alone tells a secondary that it is up to date, or must retry
-            // over TCP.
+            // RFC 1995 §2: the SOA alone signals to a secondary that it is up to date, or must
+            // retry over TCP.
             _ => Plan::Soa(serial, origin),
         }
     }

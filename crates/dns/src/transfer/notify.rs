@@ -153,7 +153,7 @@ fn encode_notify(id: u16, soa: &records::Record, settings: &Settings) -> Option<
     let mut message = Message::new(id, MessageType::Query, OpCode::Notify);
     message.metadata.authoritative = true;
     message.add_query(Query::query(zone.clone(), RecordType::SOA));
-    // The SOA tells the secondary the new serial (RFC 1996 §3.7).
+    // The SOA carries the new serial (RFC 1996 §3.7).
     message.add_answer(Record::from_rdata(zone, soa.ttl, data));
     if let Some(key) = tsig::key(&settings.transfer) {
         message.finalize(&key, tsig::now()).ok()?;

@@ -29,7 +29,7 @@ impl Freshness {
     /// a leader.
     pub const MAX_AGE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-    /// Creates a tracker with no state loaded. The server counts as the leader until told
+    /// Creates a tracker with no state loaded. The server counts as the leader until notified
     /// otherwise.
     pub fn new() -> Self {
         Self::default()

@@ -1,8 +1,8 @@
 //! The upstream that the slow path queries when this agent's memory is not enough, and its results.
 //!
-//! A server asks the leader whether its memory is up to date. A client agent also asks for names:
-//! its memory holds only those that clients have queried, and the servers supply the rest. Both use
-//! the upstream to execute prepared queries and to look up names in other datacenters.
+//! A server checks with the leader whether its memory is up to date. A client agent also fetches
+//! names: its memory holds only those that clients have queried, and the servers supply the rest.
+//! Both use the upstream to execute prepared queries and to look up names in other datacenters.
 //!
 //! **Invariant**: an answer is built from memory and these results, once every miss has been
 //! resolved.
@@ -134,7 +134,7 @@ impl PreparedQueryCall {
 pub struct UpstreamResults {
     pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: LeaderSync,
-    /// Whether there is no upstream to ask for names.
+    /// Whether there is no upstream to fetch names from.
     pub(super) no_upstream: bool,
     /// Whether the prepared query that the name refers to has been executed.
     pub(super) has_run_query: bool,

@@ -33,7 +33,7 @@ pub(crate) fn for_query(
     header.recursion_desired = query.recursion_desired;
     header.recursion_available = settings.recurses_for(client);
     header.checking_disabled = query.checking_disabled;
-    // RFC 6840 §5.8: only a client that has set DO or AD is told that the data is authentic.
+    // RFC 6840 §5.8: report the data as authentic only to a client that has set DO or AD.
     header.authentic_data &= query.authentic_data || is_dnssec_ok(query);
     found.queries.clone_from(&query.queries);
     found.edns = query.edns.as_ref().map(|offered| {

@@ -1,8 +1,12 @@
 //! Splits a packet's payload into messages.
 
-/// Returns the parts of a compound, or the payload itself if it is a single message.
+/// The type byte of a memberlist compound message.
+const COMPOUND_MESSAGE_TYPE: u8 = 7;
+
+/// Returns the parts of a memberlist compound message, or the payload itself if it is a single
+/// message.
 pub(super) fn parts(payload: &[u8]) -> Vec<&[u8]> {
-    if payload.first() != Some(&7) {
+    if payload.first() != Some(&COMPOUND_MESSAGE_TYPE) {
         return vec![payload];
     }
     let count = usize::from(payload[1]);

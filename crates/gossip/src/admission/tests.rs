@@ -339,7 +339,7 @@ fn rejects_other_cluster_with_same_datacenter_name() {
     );
     let all = [&own, &new, &consul].map(TestMember::candidate);
     assert_eq!(rules.check_join(&all), Ok(()));
-    rules.set_cluster_filter(|node| node != "own");
+    rules.set_foreign_server_predicate(|node| node != "own");
     let error = rules.check_join(&all).unwrap_err().0;
     let expected = "another cluster has the name of this datacenter, 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
     assert_eq!(

@@ -33,8 +33,11 @@ impl WanAdmission {
         }
     }
 
-    /// Installs the predicate that tells other clusters' servers from this cluster's, by node name.
-    pub fn set_cluster_filter(&self, is_outside: impl Fn(&str) -> bool + Send + Sync + 'static) {
+    /// Installs the predicate that returns `true` for the node name of another cluster's server.
+    pub fn set_foreign_server_predicate(
+        &self,
+        is_outside: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) {
         self.is_outside.get_or_init(|| Box::new(is_outside));
     }
 

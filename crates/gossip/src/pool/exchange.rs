@@ -13,7 +13,7 @@ use crate::actions::StreamRequest;
 use crate::serf::Input;
 use crate::wire::{PushPull, StreamMessage};
 
-/// Maximum number of characters kept from a peer's error message.
+/// Maximum number of characters retained from a peer's error message.
 const MAX_REMOTE_ERROR_CHARS: usize = 256;
 
 /// Fetches the state of the pool that `to` belongs to, without revealing this node, and checks

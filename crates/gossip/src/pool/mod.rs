@@ -51,7 +51,7 @@ use shared::{Command, Shared};
 /// A pool failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The port could not be bound, perhaps because another program uses it.
+    /// The port could not be bound, for example because another program uses it.
     #[error("cannot listen on {address} for gossip: {source}")]
     Bind {
         /// The bind address.

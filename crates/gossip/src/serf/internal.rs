@@ -8,7 +8,7 @@ use super::{KeyOperation, KeyResponse, Query, meta};
 
 /// Requests only an acknowledgement.
 pub(super) const PING: &str = "_serf_ping";
-/// Asks for the address of a node whose name is in conflict.
+/// Requests the address of a node whose name is in conflict.
 pub(super) const CONFLICT: &str = "_serf_conflict";
 const INSTALL: &str = "_serf_install-key";
 const USE: &str = "_serf_use-key";

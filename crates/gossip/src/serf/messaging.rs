@@ -283,7 +283,7 @@ impl SerfLayer {
         self.send_via_relays(origin, to, &bytes, actions);
     }
 
-    /// Asks other members to relay the response too, if the pool is large enough.
+    /// Also relays the response through other members, if the pool is large enough.
     fn send_via_relays(
         &mut self,
         origin: &QueryOrigin,

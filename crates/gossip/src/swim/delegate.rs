@@ -51,7 +51,7 @@ pub enum Event<'a> {
         /// Why it was rejected.
         reason: &'a AdmissionError,
     },
-    /// This node's leave has used up its retransmits, or there is no live peer to tell.
+    /// This node's leave has used up its retransmits, or there is no live peer to notify.
     LeaveBroadcastDone,
 }
 

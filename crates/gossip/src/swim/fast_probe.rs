@@ -1,11 +1,11 @@
 //! Fast probing: determines within about half a second whether a node is reachable, long before
 //! SWIM declares it dead.
 //!
-//! The servers of the pool act as *probers*. A node whose direct ping times out also asks a prober
-//! for an indirect ping. That request, a suspicion or a closed connection starts a *probe round*:
-//! the prober pings the node every 50 ms (a *beat*), both directly and through the other probers,
-//! and twice over TCP. The first ack ends the round. The node is unreachable if no ack arrives and
-//! a majority of the probers has failed to reach it.
+//! The servers of the pool act as *probers*. A node whose direct ping times out also requests an
+//! indirect ping from a prober. That request, a suspicion or a closed connection starts a *probe
+//! round*: the prober pings the node every 50 ms (a *beat*), both directly and through the other
+//! probers, and twice over TCP. The first ack ends the round. The node is unreachable if no ack
+//! arrives and a majority of the probers has failed to reach it.
 //!
 //! A prober also pings *watched* nodes, which were unreachable before, and reports their first ack.
 //!
@@ -288,8 +288,8 @@ impl Swim {
 
     fn choose_helpers(&mut self, now: Time, target: Slot) -> Vec<Helper> {
         let mut slots = self.other_probers(target);
-        // A single server has no other prober to ask, but still needs nacks to show that it is not
-        // partitioned.
+        // A single server has no other prober to query, but still needs nacks to show that it is
+        // not partitioned.
         if self.fast_prober.probers.len() == 1 {
             self.choose_alive(now, FALLBACK_HELPERS, Some(target));
             slots.clone_from(&self.buffers.chosen);

@@ -314,7 +314,8 @@ impl Swim {
             delegate,
             actions,
         };
-        // Push/pulls do not count as hearing a peer, because a node may be told to join itself.
+        // Push/pulls do not count as hearing a peer, because a node may be configured to join
+        // itself.
         if matches!(input, Input::Packet { .. } | Input::StreamAck { .. }) {
             self.last_heard = now;
         }

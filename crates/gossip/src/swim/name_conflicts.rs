@@ -3,8 +3,8 @@
 //!
 //! The current holder is pinged. If its host refuses the connection, or nothing arrives for a
 //! second, the claim succeeds immediately. If it acks, the claimant is rejected and each side is
-//! told about the other. A rejected claim is retained for a while, and reconsidered when the holder
-//! stops responding.
+//! notified of the other. A rejected claim is retained for a while, and reconsidered when the
+//! holder stops responding.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -221,7 +221,7 @@ impl Swim {
     }
 
     /// Handles an ack that belongs to no probe. If it is from the holder of a claimed name, rejects
-    /// the claim and tells each side about the other, so that both log the conflict.
+    /// the claim and notifies each side of the other, so that both log the conflict.
     pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         // For a challenge, an ack needs no further action: the node is alive.
         self.name_claims.take_challenge(sequence);

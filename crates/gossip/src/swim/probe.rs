@@ -159,7 +159,7 @@ impl Swim {
             .filter(|relayed_ping| relayed_ping.expires <= step.now)
         {
             self.probes.relayed.pop_front();
-            // The nack tells the requester that its path to this node works (Lifeguard).
+            // The nack confirms to the requester that its path to this node works (Lifeguard).
             if relayed.nack && !relayed.acked {
                 let sequence = relayed.requester_sequence;
                 self.send(step, relayed.reply_to, &Message::Nack { sequence });
@@ -240,8 +240,8 @@ impl Swim {
         let chosen = &self.buffers.chosen;
         let peers = chosen.iter().filter_map(|&slot| self.members.get(slot));
         let peers = peers.map(|peer| (peer.node.address, max_protocol_version(peer) >= NACK_SINCE));
-        // Do not ask the fast prober for a nack: a busy server must not worsen every node's health
-        // score.
+        // Do not request a nack from the fast prober: a busy server must not worsen every node's
+        // health score.
         let prober = self.prober_to_notify(slot, chosen).map(|it| (it, false));
         let peers: Vec<_> = peers.chain(prober).collect();
         let mut expected = 0;

@@ -27,7 +27,7 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<Tcp
             io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
             _ => format!("connect: {}", go_error_text(&error)),
         };
-        // Preserve the kind: callers tell a refused connection from a timeout by it.
+        // Preserve the kind: callers use it to distinguish a refused connection from a timeout.
         io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
     })?;
     // There is only one message each way, so Nagle's algorithm would only add delay.

@@ -30,10 +30,10 @@ pub(crate) enum StreamError {
     /// The peer closed the stream, or the network failed.
     #[error("{}", go_error_text(.0))]
     Io(#[from] io::Error),
-    /// The data is not a valid message. The peer is told so.
+    /// The data is not a valid message. The peer is notified.
     #[error(transparent)]
     Dropped(#[from] DropReason),
-    /// The pool's streams have exceeded their memory budget. The peer is told so.
+    /// The pool's streams have exceeded their memory budget. The peer is notified.
     #[error("streams hold more than {MAX_BUFFERED_BYTES} bytes")]
     MemoryLimit,
 }

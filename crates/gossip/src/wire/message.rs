@@ -29,7 +29,7 @@ impl Versions {
 pub enum Message<'a> {
     /// Checks whether a node is alive.
     Ping(Ping<'a>),
-    /// Asks a node to ping another.
+    /// A request for a node to ping another.
     IndirectPing(IndirectPing<'a>),
     /// Acknowledges a ping.
     Ack(Ack<'a>),
@@ -68,7 +68,7 @@ pub struct Ping<'a> {
     pub source: Option<PingSource<'a>>,
 }
 
-/// Asks the receiver to ping `node` at `target`.
+/// A request for the receiver to ping `node` at `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndirectPing<'a> {
     /// The sequence number, echoed in the ack.

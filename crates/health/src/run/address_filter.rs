@@ -24,7 +24,7 @@ const LINK_LOCAL: [Network; 2] = [
 /// Networks of cloud metadata services. They are blocked even on the host's own interfaces, where
 /// some of these services listen.
 const METADATA: [Network; 9] = [
-    // Most clouds; and credentials of containers and pods.
+    // The metadata service of most clouds, and the container and pod credential endpoints.
     v4(Ipv4Addr::new(169, 254, 169, 0), 24),
     v4(Ipv4Addr::new(169, 254, 170, 0), 24),
     // Amazon: metadata, and credentials of pods.

@@ -28,7 +28,7 @@ pub(super) async fn run(
     target: &str,
     tls_options: Option<TlsOptions<'_>>,
 ) -> RunResult {
-    // Without a service name, the request asks for the health of the whole server.
+    // Without a service name, the request queries the health of the whole server.
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let failed = |error| format!("gRPC check {target}: {error}");
     let parsed = parse_target(address).map_err(failed)?;

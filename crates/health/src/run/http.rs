@@ -268,7 +268,7 @@ fn decode_percent(bytes: &[u8]) -> Vec<u8> {
             _ => None,
         };
         let byte = pair.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
-        // A `%` that starts no valid escape is kept as it is.
+        // A `%` that starts no valid escape is left unchanged.
         decoded.push(byte.unwrap_or(*first));
         rest = match byte {
             Some(_) => tail.get(2..).unwrap_or_default(),

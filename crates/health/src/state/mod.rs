@@ -74,8 +74,8 @@ pub struct CheckActions {
     pub run: Option<Instant>,
 }
 
-/// The state machine of one check. It is pure: the driver passes in the time, and asks when to call
-/// it next.
+/// The state machine of one check. It is pure: the driver passes in the time, and queries when to
+/// call it next.
 #[derive(Debug)]
 pub struct CheckMachine {
     limits: CheckLimits,

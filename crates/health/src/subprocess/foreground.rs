@@ -294,7 +294,7 @@ impl Drop for ForegroundProcess {
         if self.status.is_none() {
             self.group.signal(SIGKILL);
         }
-        // A line tells the watchdog that this is an orderly end, so it kills nothing.
+        // A line notifies the watchdog of a clean exit, so it kills nothing.
         if let Some(watchdog) = &mut self.watchdog {
             // This fails only if the watchdog has already exited.
             drop(watchdog.write_all(b"\n"));

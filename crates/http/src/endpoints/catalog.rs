@@ -72,7 +72,7 @@ async fn apply_registration(
     body: RegisterRequest<'static>,
 ) -> Result<Json<bool>, ApiError> {
     let (datacenter, registration) = body.validate()?;
-    // Reject invalid failover metadata now, while the client can still be told.
+    // Reject invalid failover metadata now, while the client can still receive the error.
     if let Some(service) = &registration.service {
         Failover::from_meta(&service.meta)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;

@@ -17,7 +17,7 @@ use herald_types::{Consistency, MemberStatus};
 use crate::error::ApiError;
 use crate::json;
 use crate::read::Get;
-use crate::reply::without_consistency;
+use crate::reply::without_consistency_header;
 use crate::routes::Routes;
 
 /// Adds this group's routes.
@@ -46,7 +46,7 @@ async fn services(get: Get) -> Result<Response, ApiError> {
     };
     let result =
         get.serve_with::<ServiceDump>(&request, |row| json::list(ServiceSummary::all(row)));
-    result.await.map(without_consistency)
+    result.await.map(without_consistency_header)
 }
 
 /// `GET /v1/internal/ui/nodes?filter`: Lists all nodes with their services and checks.
@@ -54,7 +54,7 @@ async fn services(get: Get) -> Result<Response, ApiError> {
 /// Answer: list of `NodeInfo`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
     let result = get.serve::<NodeDump>(&get.datacenter_request()?).await;
-    result.map(without_consistency)
+    result.map(without_consistency_header)
 }
 
 /// `GET /v1/internal/ui/node/:node`: Returns a node with its services and checks.
@@ -69,7 +69,9 @@ async fn node(get: Get) -> Result<Response, ApiError> {
         Some(row) => json::to_vec(&row).map(json::body_response),
         None => Ok(StatusCode::NOT_FOUND.into_response()),
     };
-    get.respond(result, encode).await.map(without_consistency)
+    get.respond(result, encode)
+        .await
+        .map(without_consistency_header)
 }
 
 /// `GET /v1/internal/ui/catalog-overview`: Counts nodes, instances and checks by status.
@@ -80,7 +82,7 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
     let result = get.serve_with::<NodeDump>(&request, |row| {
         json::to_vec(&CatalogSummary::from_nodes(row))
     });
-    result.await.map(without_consistency)
+    result.await.map(without_consistency_header)
 }
 
 /// `GET /v1/internal/ui/overview`: Reports what is down, why and since when, and whether there is a

@@ -55,7 +55,7 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
     } else {
         get.serve::<ListNodes>(&get.datacenter_request()?).await?
     };
-    Ok(reply::without_consistency(response))
+    Ok(reply::without_consistency_header(response))
 }
 
 /// `GET /v1/coordinate/node/:node`: Returns the network coordinate of a node.
@@ -73,7 +73,7 @@ async fn node(get: Get) -> Result<Response, ApiError> {
     if in_segment || response.body().size_hint().exact() == Some(EMPTY_LIST.len() as u64) {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
-    Ok(reply::without_consistency(response))
+    Ok(reply::without_consistency_header(response))
 }
 
 /// Returns whether the query names a network segment. herald has no segments, so none contains a

@@ -36,8 +36,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `GET /v1/kv/:key`: Reads a key, or all keys with a prefix.
 ///
-/// The index of an existing key is its `ModifyIndex`. A blocking query wakes only for the keys it
-/// requests.
+/// For an existing key, `X-Consul-Index` is the key's `ModifyIndex`. A blocking query wakes only
+/// for the keys it requests.
 ///
 /// - `raw`: Returns only the value, without JSON encoding.
 /// - `recurse`: Treats the key as a prefix and returns all matching entries.
@@ -82,7 +82,7 @@ async fn read(get: Get) -> Result<Response, ApiError> {
         };
         get.respond(result, encode).await
     };
-    response.map(reply::without_consistency)
+    response.map(reply::without_consistency_header)
 }
 
 fn list_response(
@@ -118,7 +118,8 @@ fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// - `cas`: Writes only if the key has this `ModifyIndex`; with 0, only if the key does not exist.
 /// - `acquire`: Writes only if this session acquires or already holds the lock.
 /// - `release`: Writes only if this session holds the lock, and releases it.
-/// - `X-Herald-Lock-Delay`: The remaining lock-delay that made `acquire` fail, such as `12.3s`.
+/// - `X-Herald-Lock-Delay`: Response header with the remaining lock-delay that made `acquire` fail,
+///   such as `12.3s`.
 ///
 /// Body: `bytes`.
 /// Answer: `boolean`.
@@ -152,7 +153,12 @@ async fn write(
     // A bare `false` does not say whether the lock is held or only delayed. The header does.
     if verb == Verb::Lock
         && !succeeded
-        && let Some(remaining) = app.api.time_left(&context, &key).await.into_values().next()
+        && let Some(remaining) = app
+            .api
+            .remaining_lock_delay_or_session_ttls(&context, &key)
+            .await
+            .into_values()
+            .next()
     {
         return Ok(([(LOCK_DELAY, duration::format(remaining))], Json(false)).into_response());
     }
@@ -178,7 +184,8 @@ async fn delete(
     PathTail(key): PathTail,
 ) -> Result<Json<bool>, ApiError> {
     let conditions = [("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)];
-    // Other flags count by presence, but `?recurse=false` must not delete a whole tree.
+    // Other flags are true whenever they are present, but `?recurse=false` must not delete a whole
+    // tree.
     let recurse_disabled = query.get("recurse").and_then(parse_bool) == Some(false);
     let verb = select_verb(&query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
     let entry = KeyRecord {

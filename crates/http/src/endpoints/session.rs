@@ -236,7 +236,7 @@ fn serve_read<'a, M: Read>(
     request: &M::Request<'_>,
 ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
     let response = get.serve::<M>(request);
-    async { response.await.map(reply::without_consistency) }
+    async { response.await.map(reply::without_consistency_header) }
 }
 
 /// `GET /v1/session/list`: Lists all sessions.
@@ -251,7 +251,11 @@ async fn list(get: Get) -> Result<Response, ApiError> {
         .await?;
     let mut time_left = HashMap::new();
     if get.context.consistency != Consistency::Stale {
-        time_left = get.app.api.time_left(&get.context, "").await;
+        time_left = get
+            .app
+            .api
+            .remaining_lock_delay_or_session_ttls(&get.context, "")
+            .await;
     }
     let encode = move |rows: RowIter<'_, session::List>| {
         let rows = rows.map(|row| SessionRecord {
@@ -262,5 +266,5 @@ async fn list(get: Get) -> Result<Response, ApiError> {
     };
     get.respond(result, encode)
         .await
-        .map(reply::without_consistency)
+        .map(reply::without_consistency_header)
 }

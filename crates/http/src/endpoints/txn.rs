@@ -75,8 +75,8 @@ async fn transact(
             problem.to_http_message()
         ))
     })?;
-    // The server validates this too, but a client agent could not tell that rejection from other
-    // errors.
+    // The server validates this too, but a client agent could not distinguish that rejection from
+    // other errors.
     for operation in operations.iter().filter_map(|it| it.key.as_ref()) {
         validate_size(
             &operation.entry.key,

@@ -82,7 +82,7 @@ fn documented_operations_match_routes() {
 
 #[test]
 fn openapi_reference_is_current() {
-    let named = schemas::named();
+    let named = schemas::named_schemas();
     let mut paths = json!({});
     for operation in Operation::all() {
         paths[operation.path()][operation.method.to_lowercase()] = describe(&operation, &named);

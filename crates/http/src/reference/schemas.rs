@@ -20,7 +20,7 @@ use crate::endpoints::txn::TxnBody;
 use crate::extract::ApiBody;
 
 /// Returns the schemas of request bodies, response rows and their nested records.
-pub(super) fn named() -> Named {
+pub(super) fn named_schemas() -> Named {
     let mut named = Named::from([
         ("CheckBody", body::<CheckBody>()),
         ("CoordinateUpdate", body::<CoordinateUpdate<'_>>()),
@@ -56,11 +56,11 @@ pub(super) fn named() -> Named {
 }
 
 /// Builds an `OpenAPI` content map from a description such as `list of Node`.
-pub(super) fn content(kind: &str, named: &Named) -> Json {
-    match kind {
+pub(super) fn content(type_description: &str, named: &Named) -> Json {
+    match type_description {
         "text" => json!({"text/plain": {"schema": {"type": "string"}}}),
         "bytes" => json!({"application/octet-stream": {}}),
-        _ => json!({"application/json": {"schema": schema(kind, named)}}),
+        _ => json!({"application/json": {"schema": schema(type_description, named)}}),
     }
 }
 

@@ -2,8 +2,8 @@
 //! really gone.
 //!
 //! Such a status invalidates sessions and releases their locks, and gossip can be wrong: after a
-//! partition, a server considers everyone dead for up to 30 s, has missed who came back, and may
-//! spread that.
+//! partition, a server considers everyone dead for up to 30 s, has missed which members came back,
+//! and may gossip that stale state.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Flap damping: a node that is repeatedly marked unreachable is held down for longer each time, so
-//! that a bad link does not change the answers every second.
+//! that a bad link does not change query results every second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use herald_types::NodeName;
 
-/// Number of marks within [`FLAP_WINDOW`] that incur no hold-down.
+/// Number of times a node can be marked unreachable within [`FLAP_WINDOW`] before it is held down.
 const FREE_FLAPS: usize = 2;
-/// How long a mark counts against its node.
+/// How long being marked unreachable counts against a node.
 pub(super) const FLAP_WINDOW: Duration = Duration::from_secs(60);
 /// The first hold-down time. Each further one doubles.
 const MIN_HOLD: Duration = Duration::from_secs(1);
@@ -27,9 +27,9 @@ pub(super) struct FlapDamping {
 /// The recent unreachable marks of one node.
 #[derive(Debug, Default)]
 pub(super) struct Flaps {
-    /// When each mark was set, oldest first.
+    /// When the node was marked unreachable, oldest first.
     marked_at: Vec<Instant>,
-    /// Minimum duration of the newest mark.
+    /// How long the node must stay unreachable after it was last marked.
     hold: Duration,
 }
 
@@ -63,7 +63,7 @@ impl FlapDamping {
     }
 
     /// Returns whether a node's hold-down time has elapsed.
-    pub(super) fn may_return(&self, name: &NodeName, now: Instant) -> bool {
+    pub(super) fn hold_down_elapsed(&self, name: &NodeName, now: Instant) -> bool {
         let flaps = self.flaps.get(name);
         let end = flaps.and_then(|flaps| Some(*flaps.marked_at.last()? + flaps.hold));
         end.is_none_or(|end| end <= now)

@@ -5,8 +5,8 @@
 //! agents are reachable. This module reports closed connections to the pool, writes its verdicts to
 //! the log, and on the leader has it keep probing the marked nodes.
 //!
-//! **Invariant**: a mark is cleared only when the agent responds, `serfHealth` is critical, or the
-//! node is no longer a member.
+//! **Invariant**: an unreachable mark is cleared only when the agent responds, `serfHealth` is
+//! critical, or the node is no longer a member.
 
 mod damping;
 
@@ -127,7 +127,8 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
     async fn lead(&mut self) {
         let mut damping = FlapDamping::default();
         loop {
-            // One more review after the last mark is cleared tells `damping` and the pool about it.
+            // One more review after the last unreachable mark is cleared updates `damping` and the
+            // pool.
             if self.reader.catalog().unreachable_count() > 0 || damping.has_unreachable() {
                 self.review(&mut damping).await;
             }
@@ -178,7 +179,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
             if is_settled {
                 settled.insert(name.clone(), false);
                 // A node that is held down is not probed, so no ack can clear its mark yet.
-            } else if damping.may_return(name, now) {
+            } else if damping.hold_down_elapsed(name, now) {
                 watched.push(name.as_str().into());
             }
         }

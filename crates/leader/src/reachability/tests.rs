@@ -18,7 +18,7 @@ fn name(text: &str) -> NodeName {
     text.parse().unwrap()
 }
 
-/// Records a mark that is set at `at` and cleared right away.
+/// Records an unreachable mark that is set at `at` and cleared right away.
 fn flap(damping: &mut FlapDamping, node: &NodeName, at: Instant) {
     damping.observe(std::iter::once(node), at);
     damping.observe(std::iter::empty(), at);
@@ -28,19 +28,22 @@ fn flap(damping: &mut FlapDamping, node: &NodeName, at: Instant) {
 fn hold_down_grows_with_repeated_flaps() {
     let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
     let second = Duration::from_secs(1);
-    assert!(damping.may_return(&node, start));
+    assert!(damping.hold_down_elapsed(&node, start));
     for round in 0..2 {
         let at = start + second * round;
         flap(&mut damping, &node, at);
-        assert!(damping.may_return(&node, at), "{round}");
+        assert!(damping.hold_down_elapsed(&node, at), "{round}");
     }
     let mut at = start + second * 2;
     for wait in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
         flap(&mut damping, &node, at);
         let back = at + second * wait;
-        assert!(!damping.may_return(&node, back - second / 10), "{wait}");
-        assert!(damping.may_return(&node, back), "{wait}");
-        assert!(damping.may_return(&name("n2"), at));
+        assert!(
+            !damping.hold_down_elapsed(&node, back - second / 10),
+            "{wait}"
+        );
+        assert!(damping.hold_down_elapsed(&node, back), "{wait}");
+        assert!(damping.hold_down_elapsed(&name("n2"), at));
         at = back;
     }
 }
@@ -51,12 +54,12 @@ fn damping_resets_after_a_quiet_minute() {
     for _ in 0..5 {
         flap(&mut damping, &node, start);
     }
-    assert!(!damping.may_return(&node, start));
+    assert!(!damping.hold_down_elapsed(&node, start));
     let later = start + FLAP_WINDOW + Duration::from_secs(1);
     damping.observe(std::iter::empty(), later);
     assert!(damping.flaps.is_empty());
     flap(&mut damping, &node, later);
-    assert!(damping.may_return(&node, later));
+    assert!(damping.hold_down_elapsed(&node, later));
 }
 
 /// A scripted pool that counts its probes.

@@ -206,7 +206,8 @@ impl Planner<'_> {
                 continue;
             }
             let name = &server.peer.name;
-            // Any member can gossip a leave, so ask the server itself unless it is already silent.
+            // Any member can gossip a leave, so confirm with the server itself unless it is already
+            // silent.
             if self.silent_for(server.id) < DEAD_AFTER {
                 plan.recheck_soon = true;
                 let identity = self.identity_at((server.id, server.peer.address), plan);

@@ -195,7 +195,7 @@ impl Core {
             }
             plan.checks.insert(id, check);
         }
-        // A check from the files only moves if that returns the ID that it asked for.
+        // A check from the files only moves if that returns the ID that it requested.
         let moves = |check_move: &CheckMove| {
             let local = self.state.check(&check_move.from);
             let regains_id =
@@ -304,8 +304,9 @@ impl Core {
             self.move_check(now, check_move);
         }
         let defined: BTreeSet<CheckId> = plan.check_ids().cloned().collect();
-        // If several services ask for an ID, the state saved under it may be another service's, so
-        // discard it, unless the check that saved it is still waiting for its service.
+        // If several services request the same ID, the state saved under it may be another
+        // service's, so discard it, unless the check that saved it is still waiting for its
+        // service.
         let nested = plan
             .services
             .values()

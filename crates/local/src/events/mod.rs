@@ -29,8 +29,8 @@ use filters::Filters;
 
 /// Maximum number of retained events. A new one evicts the oldest.
 pub const MAX_RECENT_EVENTS: usize = 256;
-/// The name of the event that asks agents to run a command. It is forwarded to subscribers but not
-/// retained.
+/// The name of the event that instructs agents to run a command. It is forwarded to subscribers but
+/// not retained.
 pub const REMOTE_EXEC_EVENT: &str = "_rexec";
 /// Maximum number of queued remote execution events.
 const MAX_QUEUED_EXECUTIONS: usize = 32;

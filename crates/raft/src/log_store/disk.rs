@@ -163,7 +163,8 @@ impl Disk {
                 Err(with_path(&self.path, &io::ErrorKind::ResourceBusy.into()))
             }
             Err(error) => match io_error(error) {
-                // Adding the path would lose the OS error code, which tells the caller to retry.
+                // Adding the path would lose the OS error code, which the caller uses to decide
+                // whether to retry.
                 error if is_resource_exhausted(&error) => Err(error),
                 error => Err(with_path(&self.path, &error)),
             },

@@ -115,7 +115,7 @@ impl LogStore {
             let spawned = tasks.spawn_thread("herald-log", move || writer.run_writer());
             spawned.map_err(OpenError::Thread)?;
             let (stopping, stopped) = (tasks.stopping(), Arc::clone(&shared));
-            // Tell the writer about shutdown, so that it stops waiting for disk space.
+            // Notify the writer of shutdown, so that it stops waiting for disk space.
             tasks.spawn_draining(async move {
                 let mut status = stopped.subscribe_status();
                 tokio::select! {

@@ -4,8 +4,8 @@
 //! On ENOSPC the queued changes wait for space: openraft sees only a slow disk, and
 //! [`LogStatus::DiskFull`] makes a leader hand over to another server. Any other failed write closes
 //! the log, because its durability is unknown and neither the database nor openraft can continue.
-//! All waiters get the error, the file is closed, and [`LogStatus::Failed`] tells the owner that it
-//! can be reopened. Everything acknowledged is still there.
+//! All waiters get the error, the file is closed, and [`LogStatus::Failed`] notifies the owner that
+//! it can be reopened. Everything acknowledged is still there.
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
 //! **Invariant**: nothing is acknowledged before it is durable.
@@ -48,7 +48,7 @@ const MIN_FREE_BYTES: u64 = 8 << 20;
 /// A transaction may remove at least this many purged entries from the disk.
 const MIN_REMOVAL_BATCH: usize = 4_096;
 
-/// Who to notify when a change is durable.
+/// The waiter to notify when a change is durable.
 pub(super) enum Waiter {
     /// No notification is needed.
     Nobody,

@@ -45,9 +45,9 @@ pub(super) enum Purpose {
     Snapshot,
     /// Commands and reads that a follower forwards to the leader.
     Asks,
-    /// Only asks whether the server is in a cluster.
+    /// Only queries whether the server is in a cluster.
     Inquiry,
-    /// Only asks for the server's identity, with a proof that callers who know its cluster id can
+    /// Only requests the server's identity, with a proof that callers who know its cluster id can
     /// verify.
     Identity(Challenge),
 }

@@ -135,14 +135,14 @@ impl Observer {
             }
         }
         self.log_stop_reason().await;
-        // openraft publishes nothing more, so tell subscribers explicitly that it has stopped.
+        // openraft publishes nothing more, so notify subscribers explicitly that it has stopped.
         let mut status = Status::clone(&self.core.status.borrow());
         status.role = Role::Stopped;
         (status.leader, status.leader_address) = (None, None);
         self.publish(status);
     }
 
-    /// Logs why openraft stopped, unless it was asked to.
+    /// Logs why openraft stopped, unless the stop was requested.
     async fn log_stop_reason(&self) {
         // Its metrics no longer update, but any request fails with the cause. Logging is disabled
         // for the request, since openraft would report it as an error of its own.

@@ -146,7 +146,8 @@ impl Node {
             let round = tokio::select! {
                 biased;
                 // The hold timeout is for elections. If this server is partitioned, the others keep
-                // writing, and the caller must find out in time to ask them or to give up its lock.
+                // writing, and the caller must find out in time to query them or to give up its
+                // lock.
                 () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
                 round = tokio::time::timeout_at(deadline, round) => round,
             };

@@ -38,7 +38,7 @@ async fn restarted_cluster_recovers_its_state() {
     }
     compact(cluster.leader().await).await;
     let last = cluster.leader().await.write().await;
-    // The next command tells the followers that the previous one is committed.
+    // The next command notifies the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
     let configs = cluster.stop().await;

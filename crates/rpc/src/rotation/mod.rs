@@ -356,7 +356,7 @@ impl Caller {
     /// Pings the first server and returns whether it responded. If it did not, rotates to the next.
     async fn ping(&self) -> bool {
         let Some(server) = self.rotation.first() else {
-            // There is no server to rotate to, so tell the caller to stop.
+            // There is no server to rotate to, so signal the caller to stop.
             return true;
         };
         let deadline = clock::now() + PING_TIMEOUT;

@@ -100,7 +100,7 @@ impl DnsIndex {
         };
         let owners = owners.load();
         let cached = owners.get(&ip)?;
-        // Read by `take_owner_used`, which tells whether this address is still being queried.
+        // Read by `take_owner_used`, which reports whether this address is still being queried.
         set_flag(&cached.used);
         Some(cached.owner.clone())
     }

@@ -236,7 +236,7 @@ impl Operation {
         match self {
             Self::Create(query, limit) => {
                 fields.required(query);
-                // Create and update share a kind; the presence of the limit tells them apart.
+                // Create and update share a kind; the presence of the limit distinguishes them.
                 fields.field(&Some(*limit));
             }
             Self::Update(query) => fields.required(query),

@@ -194,7 +194,7 @@ impl<'a> Overview<'a> {
             is_empty: catalog
                 .services()
                 .all(|it| it.name.as_str() == SERVERS_SERVICE),
-            // Count before truncating, so that clients can tell how many causes are not listed.
+            // Count before truncating, so that clients know how many causes are not listed.
             cause_count: count(&causes),
             causes: causes.into_iter().take(MAX_CAUSES).collect(),
             troubled: unhealthy.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),

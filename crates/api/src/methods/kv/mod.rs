@@ -23,7 +23,7 @@ const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SESSION_ID_CHARS: usize = 64;
 /// Number of value bytes that take as long to encode as one row.
 const VALUE_BYTES_PER_ROW: usize = 1_024;
-/// Maximum number of rows counted to tell a small response from a large one.
+/// Maximum number of rows counted to distinguish a small response from a large one.
 const MAX_COUNTED_ROWS: usize = 1_000;
 
 record! {

@@ -175,8 +175,8 @@ impl Write for Renew {
     }
 }
 
-/// Asks the leader for the remaining lock-delay of a key or, for the empty key, the remaining time
-/// of each session.
+/// Queries the leader for the remaining lock-delay of a key or, for the empty key, the remaining
+/// time of each session.
 ///
 /// Only herald has this method. The reply maps the key, or the session IDs, to nanoseconds.
 #[derive(Debug)]
@@ -232,7 +232,7 @@ impl Write for TimeLeft {
 impl Api {
     /// Returns the reply of [`TimeLeft`], rounded up to tenths of a second. Returns an empty map if
     /// the call fails or is slow.
-    pub async fn time_left(
+    pub async fn remaining_lock_delay_or_session_ttls(
         &self,
         context: &RequestContext,
         key: &str,

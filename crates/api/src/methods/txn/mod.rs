@@ -185,7 +185,7 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
         "has succeeded"
     };
     let text = format!("the transaction {outcome}, but its results cannot be returned: {reason}");
-    // Use `Failed`, the variant that tells the caller that a write may have been applied.
+    // Use `Failed`, the variant that indicates that a write may have been applied.
     RemoteError::Failed(text).into()
 }
 

@@ -22,7 +22,7 @@ pub(crate) const SERVER_SERVICE: &[u8] = b"consul";
 const MAX_NAME_SERVERS: usize = 3;
 
 /// Writes a NODATA or NXDOMAIN answer. The authority section gets an SOA (RFC 2308 §2.1, §2.2),
-/// which tells resolvers how long to cache it (§5).
+/// which sets how long resolvers cache it (§5).
 ///
 /// `owner` is the lowest name that a resolver may forward to herald, such as `service.<zone>`. BIND
 /// turns NODATA into SERVFAIL if the SOA is from above the zone that it forwards.

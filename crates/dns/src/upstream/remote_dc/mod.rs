@@ -153,7 +153,7 @@ impl Datacenters {
         self.0.list.load().find(label).is_some()
     }
 
-    /// Returns whether the list may be incomplete until the servers are asked, as on a client
+    /// Returns whether the list may be incomplete until the servers are queried, as on a client
     /// agent.
     pub(crate) fn is_partial(&self) -> bool {
         self.0

@@ -87,7 +87,7 @@ impl RemoteStates {
     #[cold]
     fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
         let watched = match self.list.find(label) {
-            // A client agent without a list cannot tell yet whether the datacenter exists.
+            // A client agent without a list does not know yet whether the datacenter exists.
             None if self.list.known.is_none() && self.datacenters.is_partial() => {
                 return RemoteLookup::NotListed;
             }

@@ -80,7 +80,7 @@ impl Driver {
     }
 
     fn leave(&mut self, protocol: &mut Serf, reply: Sender<()>) {
-        // Several callers may ask to leave. They all wait for the same leave.
+        // Several callers may request a leave. They all wait for the same leave.
         let first = self.leave_waiters.is_empty();
         self.leave_waiters.retain(|leave| !leave.is_closed());
         self.leave_waiters.push(reply);

@@ -120,7 +120,7 @@ async fn set_maintenance(
     reason: Option<&str>,
 ) -> Result<CheckId, ApiError> {
     let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
-    // The check ID uses the service ID as registered, however the request spells it.
+    // The check ID uses the service ID as registered, not as written in the request.
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown)?.id.clone();

@@ -93,7 +93,7 @@ async fn metrics(
     Ok(Json(summary).into_response())
 }
 
-/// Returns whether the `Accept` header asks for `OpenMetrics`.
+/// Returns whether the `Accept` header requests `OpenMetrics`.
 fn accepts_open_metrics(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT).iter();
     let mut types = values

@@ -1,4 +1,4 @@
-//! Gives each check a unique ID when several services ask for the same one.
+//! Gives each check a unique ID when several services request the same one.
 //!
 //! Over HTTP, the latest registration gets the ID, since its service sends TTL updates under it.
 //! The check that had the ID moves to `service:<id>:<n>`. Among files, an existing check keeps the

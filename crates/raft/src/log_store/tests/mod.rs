@@ -304,7 +304,7 @@ async fn commit_index_is_limited_to_the_log() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     for (beyond, expected) in [
         (make_log_id(2, 900), Some(make_log_id(2, 1))),
-        // Another leader's commit index: it may not have kept these entries.
+        // Another leader's commit index: it may not have retained these entries.
         (make_log_id(1, 900), None),
         (make_log_id(9, 900), None),
         (make_log_id(9, 1), None),

@@ -82,7 +82,7 @@ async fn register(fixture: &Fixture, registration: Registration) -> u64 {
 }
 
 /// Builds the registration of a node without services or checks.
-fn bare(node: &str) -> Registration {
+fn bare_registration(node: &str) -> Registration {
     let mut bare = registration("x", "00000000-0000-4000-8000-000000000001");
     bare.node.id = None;
     bare.node.name = node.parse().unwrap();
@@ -91,9 +91,9 @@ fn bare(node: &str) -> Registration {
 }
 
 /// Builds the registration of a node with an instance and a check.
-fn full(node: &str) -> Registration {
+fn full_registration(node: &str) -> Registration {
     let mut full = registration("x", "00000000-0000-4000-8000-000000000001");
-    full.node = bare(node).node;
+    full.node = bare_registration(node).node;
     full
 }
 
@@ -107,7 +107,7 @@ async fn node_info_matches_the_recordings() {
         let fixture = Fixture::new().await;
         // Pad with other writes, so that the indexes match the recorded ones.
         while fixture.service.api.reader().applied().0 < index - 1 {
-            register(&fixture, bare("other")).await;
+            register(&fixture, bare_registration("other")).await;
         }
         let stored = register(&fixture, registration(suffix, id)).await;
         assert_eq!(stored, index);
@@ -200,8 +200,8 @@ fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
 #[tokio::test]
 async fn dumps_list_every_node_and_instance() {
     let fixture = Fixture::new().await;
-    register(&fixture, full("b")).await;
-    register(&fixture, bare("a")).await;
+    register(&fixture, full_registration("b")).await;
+    register(&fixture, bare_registration("a")).await;
     let reply = fixture
         .call_ok("Internal.NodeDump", &nodes_request(0, ""))
         .await;
@@ -229,14 +229,14 @@ async fn empty_dumps_are_nil() {
         ("Internal.NodeInfo", to_msgpack(&node_request("no name", 0))),
     ] {
         let reply = fixture.call(method, &request).await.unwrap();
-        let rows = if method == "Internal.ServiceDump" {
+        let field_name = if method == "Internal.ServiceDump" {
             "Nodes"
         } else {
             "Dump"
         };
         let mut nil = Vec::new();
         let mut writer = Writer::old(&mut nil);
-        writer.string(rows);
+        writer.string(field_name);
         writer.nil();
         assert!(reply.windows(nil.len()).any(|part| part == nil), "{method}");
     }
@@ -245,7 +245,7 @@ async fn empty_dumps_are_nil() {
 #[tokio::test]
 async fn dump_of_another_service_kind_is_empty() {
     let fixture = Fixture::new().await;
-    register(&fixture, full("a")).await;
+    register(&fixture, full_registration("a")).await;
     for (kind, use_kind, count) in [
         ("", false, 1),
         ("", true, 1),
@@ -267,7 +267,7 @@ async fn dump_of_another_service_kind_is_empty() {
 async fn filters_exclude_rows() {
     let fixture = Fixture::new().await;
     for node in ["a", "b"] {
-        register(&fixture, full(node)).await;
+        register(&fixture, full_registration(node)).await;
     }
     let reply = fixture
         .call_ok("Internal.NodeDump", &nodes_request(0, "Node == b"))
@@ -299,8 +299,12 @@ async fn is_pending_after_poll<F: Future>(mut future: Pin<&mut F>) -> bool {
 #[tokio::test]
 async fn dumps_wake_for_nodes_services_and_checks() {
     let fixture = Fixture::new().await;
-    let mut changes = vec![bare("a"), bare("b"), full("b")];
-    let mut failed = full("b");
+    let mut changes = vec![
+        bare_registration("a"),
+        bare_registration("b"),
+        full_registration("b"),
+    ];
+    let mut failed = full_registration("b");
     failed.checks[0].status = Status::Critical;
     changes.push(failed);
     for change in changes {
@@ -325,20 +329,20 @@ async fn dumps_wake_for_nodes_services_and_checks() {
 async fn node_info_wakes_only_for_its_own_node() {
     let fixture = Fixture::new().await;
     for node in ["a", "b"] {
-        register(&fixture, full(node)).await;
+        register(&fixture, full_registration(node)).await;
     }
     let index = fixture.service.api.reader().applied().0;
     let request = node_request("b", index);
-    let mut reading = pin!(fixture.call_ok("Internal.NodeInfo", &request));
-    assert!(is_pending_after_poll(reading.as_mut()).await);
-    let mut failed = full("a");
+    let mut blocking_query = pin!(fixture.call_ok("Internal.NodeInfo", &request));
+    assert!(is_pending_after_poll(blocking_query.as_mut()).await);
+    let mut failed = full_registration("a");
     failed.checks[0].status = Status::Critical;
     register(&fixture, failed).await;
-    assert!(is_pending_after_poll(reading.as_mut()).await);
-    let mut failed = full("b");
+    assert!(is_pending_after_poll(blocking_query.as_mut()).await);
+    let mut failed = full_registration("b");
     failed.checks[0].status = Status::Critical;
     let changed = register(&fixture, failed).await;
-    let reply = reading.await;
+    let reply = blocking_query.await;
     assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, changed);
 }
 
@@ -363,7 +367,7 @@ async fn reads_and_events_require_a_known_datacenter() {
 }
 
 #[tokio::test]
-async fn event_is_broadcast_unchanged_with_the_recorded_response() {
+async fn event_is_broadcast_unchanged_and_response_matches_recording() {
     let fixture = Fixture::new().await;
     let mut events = fixture.service.membership.lan.subscribe_events();
     let calls = calls("Internal.EventFire");
