@@ -70,9 +70,10 @@ fn max_descriptors() -> f64 {
 }
 
 fn open_descriptors() -> f64 {
-    let count = Process::myself().and_then(|process| process.fd_count());
-    // Exclude the descriptor that `Process` holds.
-    sample(count.map(|count| count as u64)) - 1.0
+    // Before Linux 6.2, `Process::fd_count` includes `.` and `..`.
+    let entries = std::fs::read_dir("/proc/self/fd").map_err(Into::into);
+    // Exclude the descriptor used to read the directory.
+    sample(entries.map(|entries| entries.count() as u64)) - 1.0
 }
 
 fn cpu_seconds() -> f64 {

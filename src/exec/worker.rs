@@ -89,7 +89,7 @@ pub fn start(
             match executions.recv().await {
                 Ok(event) => jobs.spawn(async move { worker.handle_event(&event.payload).await }),
                 Err(RecvError::Lagged(missed)) => {
-                    tracing::warn!(missed, "remote commands arrived too fast and were dropped")
+                    tracing::warn!(missed, "remote commands arrived too fast and were dropped");
                 }
                 Err(RecvError::Closed) => return,
             }

@@ -2,16 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use herald_base::document::page::{assert_sections, table};
+use serde_json::json;
 
-use crate::support::agent::TestAgent;
+use herald::agent::Agent;
+use herald::config::{Config, Flags};
+use herald_base::document::page::{assert_sections, table};
+use herald_testkit::Directory;
 
 #[tokio::test]
 async fn metrics_page_is_current() {
     let mut metrics = BTreeMap::new();
     for (role, server) in [("servers", true), ("client agents", false)] {
-        let config = format!(r#"{{"server": {server}, "disable_remote_exec": false}}"#);
-        let agent = TestAgent::with_config(&config).await;
+        let directory = Directory::new();
+        let config =
+            json!({"server": server, "data_dir": directory.0, "disable_remote_exec": false});
+        let agent = TestAgent::with_config(&config.to_string()).await;
         for (name, kind, help) in agent.metrics().descriptions() {
             let (suffix, kind) = match kind.as_str() {
                 "counter" => ("_total", "counter"),

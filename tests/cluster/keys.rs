@@ -22,13 +22,8 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
     for agent in [follower, &client] {
         let (name, address) = (&agent.name, http_address(agent));
         let checks = format!("/v1/health/node/{name}");
-        wait_until(async || {
-            agent
-                .get(&checks)
-                .await
-                .is_ok_and(|value| value[0].is_object())
-        })
-        .await;
+        let has_check = |checks: serde_json::Value| checks[0].is_object();
+        wait_until(async || agent.get(&checks).await.is_ok_and(has_check)).await;
         let id = create_session(address, json!({"TTL": "1h", "LockDelay": "1m"})).await;
         let renewed = send(address, &format!("PUT session/renew/{id}"), "")
             .await

@@ -213,7 +213,7 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
         cluster
             .servers
             .iter()
-            .for_each(|server| server.signal(signal))
+            .for_each(|server| server.signal(signal));
     };
     let (query, freeze) = (read(client.client, "", index), async {
         signal(Signal::SIGSTOP);

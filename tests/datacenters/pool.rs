@@ -102,7 +102,7 @@ async fn without_tls_keyring_operations_skip_remote_datacenters() {
     let text = installed.unwrap_err().to_string();
     assert!(
         text.contains("dc2 (LAN) error: not queried")
-            && text.contains("is made in: WAN, dc1 (LAN)"),
+            && text.contains("was applied in: WAN, dc1 (LAN)"),
         "{text}"
     );
     let listed = pools(&dc2.servers[0]).await;

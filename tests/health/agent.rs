@@ -270,7 +270,7 @@ async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
         agent.put("/v1/agent/check/register", definition).await;
     }
     wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
-    wait_for_check(&agent, "no-name", "is no name of a node").await;
+    wait_for_check(&agent, "no-name", "is not a valid node name").await;
     let node = |status: &str| {
         json!({
             "Node": "n2", "Address": "10.0.0.2",

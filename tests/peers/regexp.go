@@ -1,4 +1,4 @@
-// Matches expressions against strings with Go's regexp, for tests/patterns.rs.
+// Matches expressions against strings with Go's regexp, for tests/interop/patterns.rs.
 //
 // Reads the JSON file {"Expressions": […], "Texts": […]} that its argument names. Prints for each
 // expression null if it is invalid, and else for each text the first match with its groups.

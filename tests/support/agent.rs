@@ -119,11 +119,6 @@ impl TestAgent {
         })
     }
 
-    /// Returns the agent's metrics.
-    pub(crate) fn metrics(&self) -> &herald_base::metrics::Metrics {
-        self.agent.metrics()
-    }
-
     /// Returns the address of the HTTP API.
     pub(crate) fn http_address(&self) -> SocketAddr {
         *self

@@ -94,7 +94,7 @@ impl Capacity {
             metrics.register_gauge_fn(
                 &format!("{table}_max_bytes"),
                 &format!(
-                    "Bytes of {table}_bytes at which new entries are rejected; 0 means unlimited"
+                    "Value of {table}_bytes at which new entries are rejected; 0 means unlimited"
                 ),
                 move || budget.max_bytes() as f64,
             );

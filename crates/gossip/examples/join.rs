@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
         println!();
         tokio::select! {
-            changed = changes.changed() => changed?,
+            result = changes.changed() => result?,
             _ = tokio::signal::ctrl_c() => break,
         }
     }

@@ -25,7 +25,7 @@ impl DirtyEntries {
             services: BTreeSet::new(),
             checks: BTreeSet::new(),
             needs_full_sync: false,
-            max_len: max_len,
+            max_len,
         }
     }
 

@@ -62,7 +62,7 @@ impl RunDispatcher {
             self.tasks.spawn(async move {
                 dispatcher
                     .dispatch(class, &class_permits, &all_permits)
-                    .await
+                    .await;
             });
         }
     }

@@ -68,7 +68,7 @@ impl RunQueue {
             light: VecDeque::new(),
             heavy: VecDeque::new(),
             runs: BTreeMap::new(),
-            max_len: max_len,
+            max_len,
             last_number: 0,
         }
     }

@@ -130,7 +130,7 @@ impl ViewMetrics {
                 "Fetches of names that DNS did not have in its cache",
             ),
             rejected: counter(
-                "views_refused",
+                "views_rejected",
                 "Fetches of uncached names that were rejected by the rate or concurrency limit",
             ),
             failed: counter("views_failures", "Fetches of uncached names that failed"),

@@ -27,7 +27,7 @@ pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
 /// The text does not start with valid JSON, or has more than `max_values` values.
 pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
     let parser = Parser {
-        max_values: max_values,
+        max_values,
         ..Parser::default()
     };
     let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));

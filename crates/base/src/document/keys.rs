@@ -23,7 +23,7 @@ use herald_types::duration;
 /// keys! {
 ///     pub struct Limits {
 ///         /// Most services.
-///         services_max: usize = 65_536,
+///         max_services: usize = 65_536,
 ///         /// Most bytes of output.
 ///         max_output_bytes: usize = 4_096 => integer("output_max", 1..=9_999).reloads(),
 ///     }

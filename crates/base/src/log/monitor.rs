@@ -169,7 +169,7 @@ impl Drop for Listener {
     fn drop(&mut self) {
         let this_queue = Arc::clone(&self.queue);
         self.monitor.update_listeners(|listeners| {
-            listeners.retain(|queue| !Arc::ptr_eq(queue, &this_queue))
+            listeners.retain(|queue| !Arc::ptr_eq(queue, &this_queue));
         });
     }
 }

@@ -197,13 +197,8 @@ impl Explainer {
             record_type: question.record_type.to_string(),
             rule: rule.keyword.to_owned(),
             meaning: rule.meaning,
-            service: rule
-                .service
-                .as_ref()
-                .map(|named_service| named_service.name.clone()),
-            tags: rule
-                .service
-                .map_or_else(Vec::new, |named_service| named_service.tags),
+            service: rule.service.as_ref().map(|service| service.name.clone()),
+            tags: rule.service.map_or_else(Vec::new, |service| service.tags),
             node: rule.node,
             index: state.applied().0,
             ttl,

@@ -173,7 +173,7 @@ pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Ra
         return;
     }
     let driver = Driver {
-        local: local,
+        local,
         members,
         raft,
         discovery_deadline: clock::now() + DISCOVERY_TIME,

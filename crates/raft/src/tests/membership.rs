@@ -44,15 +44,11 @@ async fn server_is_added_promoted_updated_and_removed() {
         .await;
     assert_eq!(rejected, Err(ChangeError::NotLeader));
     let leader = cluster.leader().await;
+    let change = |change| leader.raft.change_membership(change);
     let index = leader.write().await;
-    let unknown = leader
-        .raft
-        .change_membership(MembershipChange::Promote([id].into()))
-        .await;
+    let unknown = change(MembershipChange::Promote([id].into())).await;
     assert!(matches!(unknown, Err(ChangeError::Failed(_))));
-    leader
-        .raft
-        .change_membership(MembershipChange::AddLearner(id, peer.clone()))
+    change(MembershipChange::AddLearner(id, peer.clone()))
         .await
         .unwrap();
     eventually("the learner catches up", async || {
@@ -67,9 +63,7 @@ async fn server_is_added_promoted_updated_and_removed() {
         matched(leader, id) >= Some(index)
     })
     .await;
-    leader
-        .raft
-        .change_membership(MembershipChange::Promote([id].into()))
+    change(MembershipChange::Promote([id].into()))
         .await
         .unwrap();
     eventually("the learner becomes a voter", async || {
@@ -80,9 +74,7 @@ async fn server_is_added_promoted_updated_and_removed() {
         name: "moved".to_owned(),
         address: ([127, 0, 0, 2], 8300).into(),
     };
-    leader
-        .raft
-        .change_membership(MembershipChange::Update(id, moved.clone()))
+    change(MembershipChange::Update(id, moved.clone()))
         .await
         .unwrap();
     let knows = |server: &TestServer| {
@@ -96,18 +88,14 @@ async fn server_is_added_promoted_updated_and_removed() {
         knows(leader) && knows(&second)
     })
     .await;
-    leader
-        .raft
-        .change_membership(MembershipChange::Remove([id].into()))
-        .await
-        .unwrap();
+    change(MembershipChange::Remove([id].into())).await.unwrap();
     eventually("the server is removed", async || {
         leader.status().servers.len() == 1
     })
     .await;
     leader.write().await;
     let remove_leader = MembershipChange::Remove([leader.id()].into());
-    let refused = leader.raft.change_membership(remove_leader).await;
+    let refused = change(remove_leader).await;
     assert!(matches!(refused, Err(ChangeError::Failed(_))));
     second.stop().await;
     cluster.stop().await;

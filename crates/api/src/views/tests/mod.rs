@@ -394,7 +394,7 @@ async fn flood_of_missing_names_evicts_nothing() {
     assert_eq!(world.port("web"), Some(80));
     assert!(world.metric("herald_views_missing ") <= 4_096.0);
     assert!(world.metric("herald_views ") <= 2.0);
-    assert!(world.metric("herald_views_refused_total ") > 10_000.0);
+    assert!(world.metric("herald_views_rejected_total ") > 10_000.0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -134,7 +134,7 @@ function trouble(followed) {
   if (followed?.hasLeader === false || pulse.leader === "") {
     // A server that never heard from a leader reports the maximum duration.
     const when = hasValue && followed.knownAt > 0 ? `${age(followed.knownAt)} ago` : "last";
-    return ["No leader.", `You see what this server knew ${when}. Writes fail, DNS goes on.`];
+    return ["No leader.", `You see what this server knew ${when}. Writes fail, but DNS still works.`];
   }
   return [];
 }

@@ -325,7 +325,7 @@ fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
                 .extension()
                 .is_some_and(|extension| extension == PARTIAL_EXTENSION) =>
             {
-                remove(&path)
+                remove(&path);
             }
             // Files that herald did not create are left alone.
             None => {}

@@ -110,7 +110,7 @@ impl TestListener {
         listener.start(handlers.clone(), metrics.clone(), &tasks);
         Self {
             address,
-            max_conns_per_client: max_conns_per_client,
+            max_conns_per_client,
             parked,
             server: build_server(config, handlers, disconnects, metrics.clone(), &tasks),
             metrics,
