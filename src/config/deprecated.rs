@@ -22,8 +22,9 @@ pub(super) const RENAMED: [(&str, &str, &str); 9] = [
 /// Replaces the old names in one file, and appends a warning for each.
 ///
 /// This runs before files are merged, so a later file overrides an earlier one under either name.
-pub(super) fn rename(file: &mut Node, warnings: &mut Vec<Problem>) {
-    rename_below("", file, warnings);
+pub(super) fn rename(mut file: Node, warnings: &mut Vec<Problem>) -> Node {
+    rename_below("", &mut file, warnings);
+    file
 }
 
 fn rename_below(block: &str, node: &mut Node, warnings: &mut Vec<Problem>) {

@@ -125,7 +125,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         .iter()
         .map(|(name, text)| Ok(Node::parse(name, text)?));
     for node in files.chain(variable) {
-        let node = node?;
+        let node = deprecated::rename(node?, &mut warnings);
         // Validate each file on its own, so that an error counts even if a later file or flag
         // overrides it.
         if let Err(errors) = assemble::read(&node) {
@@ -141,7 +141,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         merged = merged.merge(setting.to_node());
     }
     for fragment in &flags.fragments {
-        let node = hcl::parse("flag -hcl", fragment)?;
+        let node = deprecated::rename(hcl::parse("flag -hcl", fragment)?, &mut warnings);
         merged = merged.merge(prepare(node, &mut warnings));
     }
     Ok((merged, warnings))
@@ -177,8 +177,6 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
 
 /// Normalises a file for merging, and appends its warnings to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
-    // Rename first, so that a setting given under both names is reported as a duplicate.
-    deprecated::rename(&mut node, warnings);
     warnings.extend(node.duplicate_key_warnings());
     warnings.extend(unsupported::ignored_warnings(&node));
     // Give aliases one name before merging, so that the last file wins under either.
