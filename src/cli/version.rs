@@ -9,7 +9,7 @@ pub(super) struct Options {}
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let Options {} = flags::parse("version", arguments)?;
     print(&format!(
-        "herald v{VERSION}\nHTTP API, DNS and configuration compatible with Consul 1.8.7\n"
+        "herald v{VERSION}\nHTTP API, DNS and configuration at compatibility level 1.8.7\n"
     ));
     Ok(())
 }

@@ -14,9 +14,17 @@ async fn metrics_page_is_current() {
     let mut metrics = BTreeMap::new();
     for (role, server) in [("servers", true), ("client agents", false)] {
         let directory = Directory::new();
-        let config =
-            json!({"server": server, "data_dir": directory.0, "disable_remote_exec": false});
-        let agent = TestAgent::with_config(&config.to_string()).await;
+        // Not in development mode, which has no journal.
+        let settings = json!({
+            "server": server, "data_dir": directory.0.join("data"), "disable_remote_exec": false,
+            "node_name": "n1", "bind_addr": "127.0.0.1",
+            "ports": {"dns": 0, "http": 0, "serf_lan": 0, "serf_wan": 0, "server": 0},
+        });
+        let flags = Flags {
+            files: vec![directory.write("agent.json", &settings.to_string())],
+            ..Flags::default()
+        };
+        let agent = Agent::start(&Config::load(&flags).unwrap()).await.unwrap();
         for (name, kind, help) in agent.metrics().descriptions() {
             let (suffix, kind) = match kind.as_str() {
                 "counter" => ("_total", "counter"),

@@ -120,7 +120,7 @@ async fn explain_suggests_the_name_that_was_meant() {
         );
     }
     let out = run_cli(&agent, "explain database").await.out;
-    assert!(out.contains("is database.service.consul"), "{out}");
+    assert!(out.contains("use database.service.consul"), "{out}");
     agent.stop().await;
 }
 

@@ -79,7 +79,7 @@ Subcommands:
 #[tokio::test]
 async fn the_version_is_printed() {
     let text = format!(
-        "herald v{}\nHTTP API, DNS and configuration compatible with Consul 1.8.7\n",
+        "herald v{}\nHTTP API, DNS and configuration at compatibility level 1.8.7\n",
         env!("CARGO_PKG_VERSION")
     );
     for arguments in [&["version"][..], &["-v"], &["--version"], &["-version"]] {

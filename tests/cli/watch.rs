@@ -220,8 +220,8 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
     let finished =
         herald(&[&["watch", &address, "-type=services"], &command_words[..]].concat()).await;
     // The backoff does not grow while there is no leader.
-    let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); trying \
-                 again in 1s\n";
+    let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); retrying \
+                 in 1s\n";
     let failure = "Error executing handler: exit status: 1\n";
     finished.assert_output(1, "", &[retry, retry, failure].concat());
 }

@@ -416,7 +416,7 @@ web.service.dc9.consul A | unknown datacenter | NXDOMAIN | dc1
 web.service.dc2.consul A | unreachable datacenter | SERVFAIL | might be wrong
 2.0.0.10.in-addr.arpa PTR | reverse | NOERROR | node "a.b"
 1.0.1.10.in-addr.arpa PTR | reverse | NOERROR | service "web"
-9.9.9.10.in-addr.arpa PTR | reverse | NXDOMAIN | which no node
+9.9.9.10.in-addr.arpa PTR | reverse | NXDOMAIN | belongs to no node
 0.10.in-addr.arpa PTR | reverse | NOERROR | part of an address
 www.example.com A | outside | REFUSED | consul.
 www.example A | static zone | SERVFAIL | zone example.

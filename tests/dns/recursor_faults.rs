@@ -111,7 +111,7 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     wait_until(async || {
         agent
             .log()
-            .contains(&format!("recursor {first} does not respond"))
+            .contains(&format!("recursor {first} is not responding"))
     })
     .await;
     is_up.store(true, Relaxed);

@@ -34,7 +34,7 @@ impl Authorizer for Tokens {
 
 /// Extracts the `/v1` paths from the source, so that new routes are tested too.
 fn paths() -> Vec<String> {
-    let route = Regex::new(r#"\.(?:read|write|methods)(_below)?\(\s*"(/v1/[^"]*)""#).unwrap();
+    let route = Regex::new(r#"\.(?:read|write|methods)(_prefix)?\(\s*"(/v1/[^"]*)""#).unwrap();
     let mut paths = Vec::new();
     let directories = ["", "endpoints", "endpoints/agent"];
     for text in directories

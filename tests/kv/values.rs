@@ -180,7 +180,7 @@ async fn blocking_query_on_a_missing_key_wakes_only_on_its_creation() {
         send(address, "GET kv/a", "").await.index()
     );
     let write = async {
-        eventually(async || api.metrics.to_openmetrics().contains("blocked_reads 1")).await;
+        eventually(async || api.metrics.to_openmetrics().contains("blocking_queries 1")).await;
         for line in ["PUT kv/a/b", "PUT kv/ab", "DELETE kv/ab", "PUT kv/a"] {
             send(address, line, "1").await;
         }

@@ -110,7 +110,7 @@ pub trait Write: Sized + Send + Sync + 'static {
     /// Returns the permissions needed to perform the write.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
 
-    /// Performs the write, usually with [`Server::commit`]. Random IDs and timestamps are generated
+    /// Performs the write, usually with `Server::commit`. Random IDs and timestamps are generated
     /// here.
     fn run(
         self,

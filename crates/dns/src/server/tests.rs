@@ -668,7 +668,7 @@ mod slow_path {
     use super::*;
 
     fn zones() -> StaticZones {
-        StaticZones::load(Path::new("zones")).unwrap()
+        StaticZones::load(Path::new("../../zones")).unwrap()
     }
 
     fn question(name: &str, record: RecordType, edns: Option<u16>) -> Vec<u8> {
@@ -1013,7 +1013,9 @@ mod zones {
     #[test]
     fn shipped_example_zone_loads() {
         assert_eq!(
-            StaticZones::load(Path::new("zones")).unwrap().origins(),
+            StaticZones::load(Path::new("../../zones"))
+                .unwrap()
+                .origins(),
             ["example."]
         );
     }

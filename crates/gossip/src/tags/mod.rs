@@ -140,7 +140,7 @@ impl AgentTags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
-    /// The member claims to be a server, of any implementation. [`Server::from_tags`] checks whether it is
+    /// The member claims to be a server, of any implementation. [`Server::from_member`] checks whether it is
     /// usable as one.
     Server,
     /// A client agent.

@@ -230,7 +230,7 @@ impl Write for TimeLeft {
 }
 
 impl Api {
-    /// Returns the reply of [`TimeLeft`], rounded up to tenths of a second. Returns an empty map if
+    /// Returns the reply of `TimeLeft`, rounded up to tenths of a second. Returns an empty map if
     /// the call fails or is slow.
     pub async fn remaining_lock_delay_or_session_ttls(
         &self,

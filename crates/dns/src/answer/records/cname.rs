@@ -1,7 +1,7 @@
 //! Follows CNAMEs within a worker's own catalog, without allocating (RFC 1034 §4.3.2).
 //!
 //! A chain stops at its first repeated name. A chain that cannot be finished here is recorded in
-//! [`WorkerState::pending_alias`], and `aliases` completes it on the slow path.
+//! `QueryState::pending_alias`, and `aliases` completes it on the slow path.
 
 use super::addresses::{AddressOutcome, RecordTarget, write_node_address, write_service_addresses};
 use super::zone;
