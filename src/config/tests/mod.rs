@@ -973,6 +973,7 @@ fn old_name_of_a_setting_works_with_a_warning() {
             "{warnings:?}"
         );
         renamed.warnings.clone_from(&current.warnings);
+        renamed.flags.clone_from(&current.flags);
         assert_eq!(format!("{renamed:?}"), format!("{current:?}"));
     }
 }

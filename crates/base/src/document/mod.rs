@@ -16,7 +16,7 @@ mod problem;
 mod tree;
 mod values;
 
-pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read};
+pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read, snake_case};
 pub use keys::declare as keys;
 pub use problem::Problem;
 pub use problem::{closest_match, escape_truncated, quote_truncated};
@@ -24,9 +24,6 @@ pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 pub use values::{
     domain, from_field, headers, name_servers, parse_domain, parse_name_server, parse_tsig_secret,
 };
-
-#[cfg(any(test, feature = "test-support"))]
-pub use fields::snake_case;
 
 #[cfg(any(test, feature = "test-support"))]
 pub mod page;
