@@ -1,6 +1,6 @@
 """Runs the shell blocks of the documents as a reader would type them.
 
-A block is run if a comment such as `<!-- run by tests/shipping/documents -->` is on the line above it.
+A block is run if a comment such as `<!-- run by tests/e2e/documents -->` is on the line above it.
 Lines that begin with `$ ` are commands. The lines below a command are its whole output, in which `…`
 stands for any text; without such lines, only the exit status counts. A reader waits for an agent to start,
 so a command is repeated until it succeeds, for `PATIENCE` seconds.
