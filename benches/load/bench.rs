@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
+use procfs::{CpuInfo, Current, LoadAverage};
 
 use crate::daemon::output;
 use crate::support::disk::Scratch;
@@ -147,16 +148,12 @@ impl Bench {
     }
 
     pub(crate) fn describe_machine(&self) -> Result<String> {
-        let cpus = fs::read_to_string("/proc/cpuinfo")?;
-        let model = cpus.lines().find(|line| line.starts_with("model name"));
-        let model = model.and_then(|line| line.split_once(": "));
-        let load = fs::read_to_string("/proc/loadavg")?;
         let mut text = format!(
             "Machine: {}, {} cores, Linux {}, load {}; {}.",
-            model.map_or("unknown CPU", |(_, name)| name),
+            CpuInfo::current()?.model_name(0).unwrap_or("unknown CPU"),
             std::thread::available_parallelism()?,
             fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
-            load.split(' ').next().unwrap_or_default(),
+            LoadAverage::current()?.one,
             self.scratch.describe()?,
         );
         if let Some(consul) = &self.consul {

@@ -55,10 +55,15 @@ struct Cli {
     /// `cargo bench -- --test` passes this flag to every bench.
     #[arg(long, hide = true)]
     test: bool,
+    /// Set by this program when it has entered a new network namespace.
+    #[arg(long, global = true, hide = true)]
+    in_namespace: bool,
 }
 
 #[derive(Subcommand)]
 enum Command {
+    /// The table of the README: the main results of several measurements, from one run
+    Summary(cluster::summary::Options),
     /// CPU per DNS query, beside Knot, NSD, Consul and an echo server
     Peers(dns::peers::Options),
     /// CPU per DNS query in small and large catalogs
@@ -116,8 +121,10 @@ fn main() -> Result<()> {
         }
         Some(Command::Serve(options)) => dns::engine::serve(&options),
         Some(command) => {
-            if let Command::Deaths(options) = &command {
-                cluster::deaths::enter_network_namespace(options)?;
+            if matches!(&command, Command::Deaths(options) if options.filters_packets())
+                || matches!(command, Command::Summary(_))
+            {
+                cluster::deaths::enter_network_namespace(cli.in_namespace)?;
             }
             // Each of 10,000 blocking queries has a connection.
             let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
@@ -139,6 +146,7 @@ fn main() -> Result<()> {
 
 async fn measure(bench: &Bench, command: Command) -> Result<()> {
     match command {
+        Command::Summary(options) => cluster::summary::run(bench, &options).await,
         Command::Peers(options) => dns::peers::run(bench, &options).await,
         Command::Growth(options) => dns::growth::run(bench, &options).await,
         Command::Instructions(options) => dns::instructions::run(bench, &options).await,

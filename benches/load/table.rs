@@ -113,7 +113,7 @@ impl Table {
             title: self.title,
             ratios: format!("{} / {}", self.columns[0], self.columns[1..].join(", ")),
             cells: self.columns,
-            target: "bar",
+            target: "target",
         });
         println!("|{}", "---|".repeat(count));
         self.rows.iter().for_each(print_row);

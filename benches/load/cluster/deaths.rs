@@ -32,9 +32,13 @@ pub(crate) struct Options {
     /// Deaths of each kind
     #[arg(long, default_value_t = size(10, 1))]
     deaths: usize,
-    /// Set by this program when it has entered a new network namespace.
-    #[arg(long, hide = true)]
-    in_namespace: bool,
+}
+
+impl Options {
+    /// Returns whether the selected cases install packet filter rules.
+    pub(crate) fn filters_packets(&self) -> bool {
+        self.case != Some(Case::Detection)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
@@ -46,7 +50,7 @@ enum Case {
 }
 
 #[derive(Clone, Copy)]
-enum Fault {
+pub(super) enum Fault {
     /// SIGKILL: its connections close, and its host refuses new ones.
     Killed,
     /// Its connections close, and new ones get no response.
@@ -55,6 +59,15 @@ enum Fault {
     Vanished,
     /// SIGSTOP.
     Frozen,
+}
+
+/// Which of the victim's two instances is watched.
+#[derive(Clone, Copy)]
+pub(super) enum Instance {
+    /// The instance whose service has a second one on a healthy agent.
+    OneOfTwo,
+    /// The only instance of its service.
+    Only,
 }
 
 const FAULTS: [(Fault, &str, &str); 4] = [
@@ -80,13 +93,10 @@ struct Restart {
 }
 
 /// Replaces this process by one in a new network namespace, so that the faults' packet filter rules
-/// cannot affect the machine.
-pub(crate) fn enter_network_namespace(options: &Options) -> Result<()> {
-    if options.case == Some(Case::Detection) {
-        return Ok(());
-    }
+/// cannot affect the machine. With `in_namespace`, this is already the new process.
+pub(crate) fn enter_network_namespace(in_namespace: bool) -> Result<()> {
     require("nft", "nftables")?;
-    if options.in_namespace {
+    if in_namespace {
         return output(&["ip", "link", "set", "lo", "up"]).map(drop);
     }
     let mut unshare = Command::new("unshare");
@@ -126,7 +136,9 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     let restarts = side_by_side(deaths, &mut clusters, restart).await?;
     for (fault, title, target) in FAULTS {
-        let inject = async |cluster: &mut Cluster, victim| inject(cluster, victim, fault).await;
+        let inject = async |cluster: &mut Cluster, victim| {
+            inject(cluster, victim, fault, Instance::OneOfTwo).await
+        };
         let results = side_by_side(deaths, &mut clusters, inject).await?;
         let cells = results.iter().map(|it| it.median_and_range(|time| *time));
         table
@@ -157,7 +169,7 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
 /// Starts three servers, the victims and an observer. Each victim has an instance of the service of
 /// its own name, and the only instance of `only-NAME`. The observer, which is the last client, has
 /// a second instance of each of the former.
-async fn start(
+pub(super) async fn start(
     bench: &Bench,
     name: &'static str,
     servers: &Program,
@@ -213,9 +225,18 @@ async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> (usi
 
 /// Hits an agent with a fault and then restores it. Returns how long its instance was still
 /// answered.
-async fn inject(cluster: &mut Cluster, victim: usize, fault: Fault) -> Result<Duration> {
+pub(super) async fn inject(
+    cluster: &mut Cluster,
+    victim: usize,
+    fault: Fault,
+    instance: Instance,
+) -> Result<Duration> {
     let agent = &mut cluster.clients[victim];
-    let (service, ip) = (agent.name.clone(), agent.ip);
+    let ip = agent.ip;
+    let (service, remaining) = match instance {
+        Instance::OneOfTwo => (agent.name.clone(), 1),
+        Instance::Only => (format!("only-{}", agent.name), 0),
+    };
     let rules = match fault {
         Fault::ContainerGone => format!("ip daddr {ip} drop;"),
         Fault::Vanished => format!("ip daddr {ip} drop; ip saddr {ip} drop;"),
@@ -234,7 +255,7 @@ async fn inject(cluster: &mut Cluster, victim: usize, fault: Fault) -> Result<Du
         // The rules miss connections from another source address, which a dead machine never opens.
         Fault::Vanished | Fault::Frozen => agent.daemon.process.signal(Signal::SIGSTOP)?,
     }
-    wait_for_instances(cluster, &service, 1).await?;
+    wait_for_instances(cluster, &service, remaining).await?;
     let answered_for = start.elapsed();
 
     nft(format!("delete {table}")).await?;

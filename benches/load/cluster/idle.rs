@@ -74,7 +74,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-async fn start(bench: &Bench, program: &Program, agents: usize) -> Result<Cluster> {
+pub(super) async fn start(bench: &Bench, program: &Program, agents: usize) -> Result<Cluster> {
     let mut cluster = Cluster::start(bench, program, 3).await?;
     let joined = cluster.join_clients(bench, program, agents);
     let joined = tokio::time::timeout(scaled(JOIN_TIMEOUT), joined).await;
@@ -109,7 +109,7 @@ async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<
     ])
 }
 
-fn max_megabytes(agents: &[Agent]) -> Result<f64> {
+pub(super) fn max_megabytes(agents: &[Agent]) -> Result<f64> {
     let mut bytes = 0;
     for agent in agents {
         bytes = bytes.max(agent.daemon.resident_bytes()?);

@@ -14,7 +14,7 @@ use herald_base::clock::monotonic;
 
 use super::{Cluster, node_count};
 use crate::agent::{Agent, CATALOG_REGISTER, count_addresses, registration, wait_until_idle};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, Program, size};
 use crate::http::Connection;
 use crate::rounds::interleave;
 use crate::table::Table;
@@ -36,20 +36,15 @@ pub(crate) struct Options {
     kills: usize,
 }
 
-struct Sample {
-    outage: Duration,
+pub(super) struct Sample {
+    pub(super) outage: Duration,
     lookups: usize,
     failed_lookups: usize,
     acknowledged: Vec<String>,
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    let mut clusters = Cluster::start_each(bench, &bench.programs()?).await?;
-    for cluster in &clusters {
-        cluster.servers[0]
-            .register(registration(SERVICE, 0))
-            .await?;
-    }
+    let mut clusters = start(bench, &bench.programs()?).await?;
     let results = interleave(options.kills, &mut clusters, kill_leader).await?;
     for (cluster, samples) in clusters.iter().zip(&results) {
         cluster.wait_for_service(SERVICE).await?;
@@ -79,8 +74,18 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Starts three servers of each program, with the service that is looked up.
+pub(super) async fn start(bench: &Bench, programs: &[&Program]) -> Result<Vec<Cluster>> {
+    let clusters = Cluster::start_each(bench, programs).await?;
+    for cluster in &clusters {
+        let body = registration(SERVICE, 0);
+        cluster.servers[0].register(body).await?;
+    }
+    Ok(clusters)
+}
+
 /// Kills the leader, waits for its successor, and restarts it.
-async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<Sample> {
+pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<Sample> {
     // The server that was restarted last must have caught up.
     cluster.wait_for_service(SERVICE).await?;
     let leader = cluster.leader_index().await?;

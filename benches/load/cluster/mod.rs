@@ -11,6 +11,7 @@ pub(crate) mod kills;
 pub(crate) mod registrations;
 pub(crate) mod restart;
 pub(crate) mod storm;
+pub(crate) mod summary;
 mod traffic;
 pub(crate) mod visible;
 

@@ -49,11 +49,11 @@ enum Case {
     Agent,
 }
 
-struct Sample {
-    load: Throughput,
+pub(super) struct Sample {
+    pub(super) load: Throughput,
     /// Server CPU including deferred work.
     total_cpu: Duration,
-    acknowledged: usize,
+    pub(super) acknowledged: usize,
     /// Acknowledged services that the catalog lacked when the last one was acknowledged.
     pending: usize,
 }
@@ -88,7 +88,7 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
         let measure = async |cluster: &mut Cluster, round| {
             let prefix = format!("web-{connections}-{round}");
             match case {
-                Case::Cluster => measure_cluster(options, cluster, connections, &prefix).await,
+                Case::Cluster => measure_cluster(options.time, cluster, connections, &prefix).await,
                 Case::Agent => measure_agent(options, cluster, connections, &prefix).await,
             }
         };
@@ -128,8 +128,8 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
     Ok(())
 }
 
-async fn measure_cluster(
-    options: &Options,
+pub(super) async fn measure_cluster(
+    time: Duration,
     cluster: &Cluster,
     connections: usize,
     prefix: &str,
@@ -137,7 +137,7 @@ async fn measure_cluster(
     cluster.leader().await?;
     let connections = connect(&cluster.servers, connections).await?;
     let cpu = wait_until_idle(&cluster.servers).await?;
-    let (load, acknowledged) = register(cluster, connections, prefix, during(options.time)).await?;
+    let (load, acknowledged) = register(cluster, connections, prefix, during(time)).await?;
     let total_cpu = wait_until_idle(&cluster.servers).await?.saturating_sub(cpu);
     cluster.verify(&acknowledged).await?;
     cluster.clear(prefix).await?;

@@ -163,6 +163,7 @@ impl Generator {
 
     /// Counts the responses that the kernel has dropped at the generator's own sockets.
     pub(crate) fn kernel_drops(&self) -> Result<usize> {
+        // procfs does not parse the column of drops.
         let table = std::fs::read_to_string("/proc/net/udp")?;
         let mut drops = 0;
         for client in &self.clients {

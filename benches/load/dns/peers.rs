@@ -126,7 +126,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let (knot_address, knot) = start_name_server(bench, &["knotd", "-c"], KNOT_CONFIG)?;
     let (nsd_address, nsd) = start_name_server(bench, &["nsd", "-d", "-c"], NSD_CONFIG)?;
     let consul = match consul {
-        Some(program) => Some(start_consul(bench, program, options.consul_threads).await?),
+        Some(program) => Some(start_agent(bench, program, options.consul_threads).await?),
         None => None,
     };
     let servers = [
@@ -183,7 +183,9 @@ fn start_name_server(
     Ok(((ip, 8600).into(), Daemon::spawn(bench, arguments)?))
 }
 
-async fn start_consul(bench: &Bench, program: &Program, threads: usize) -> Result<Agent> {
+/// Starts a `-dev` agent with one instance of `web` on the server's core. `threads` only affects
+/// Consul.
+pub(crate) async fn start_agent(bench: &Bench, program: &Program, threads: usize) -> Result<Agent> {
     let mut launch = Launch::new("agent", &["-dev"]).pinned(bench);
     launch
         .wrapper

@@ -198,16 +198,15 @@ impl Counters {
             number_after(&format!("\n{name} "), metrics)
                 .with_context(|| format!("no metric {name}"))
         };
-        // The first line has the ticks of all cores by use. The eighth use is steal.
-        let stat = std::fs::read_to_string("/proc/stat")?;
-        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse);
-        let ticks: Vec<u64> = ticks.collect::<Result<_, _>>()?;
+        let cpu = <procfs::KernelStats as procfs::CurrentSI>::current()?.total;
+        let optional_ticks = [cpu.iowait, cpu.irq, cpu.softirq, cpu.steal].into_iter();
+        let basic_ticks = cpu.user + cpu.nice + cpu.system + cpu.idle;
         Ok(Self {
             agent_shed: metric("herald_dns_shed_total{transport=\"udp\"}")?,
             agent_drops: metric("herald_dns_kernel_drops_total")?,
             load_drops: generator.kernel_drops()?,
-            stolen_ticks: ticks[7],
-            all_ticks: ticks.iter().sum(),
+            stolen_ticks: cpu.steal.unwrap_or_default(),
+            all_ticks: basic_ticks + optional_ticks.flatten().sum::<u64>(),
         })
     }
 }

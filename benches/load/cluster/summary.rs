@@ -1,0 +1,126 @@
+//! The table of the README: one result from each of the main measurements, all from one run.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use tokio::time::sleep;
+
+use super::deaths::{self, Fault, Instance};
+use super::{Cluster, idle, kills, registrations};
+use crate::agent::Agent;
+use crate::bench::{Bench, Program, size};
+use crate::dns::peers::start_agent;
+use crate::dns::{Cost, Load, QUESTION};
+use crate::rounds::{interleave, side_by_side};
+use crate::stats::per_second;
+use crate::table::Table;
+use crate::time::seconds;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds of each measurement
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds of each load
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "0.2"))]
+    time: Duration,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let programs = bench.programs()?;
+    let title = format!("median of {} rounds", options.rounds);
+    let mut table = Table::new(title, programs.iter().map(|it| it.name));
+    add_failures(&mut table, bench, &programs, options.rounds).await?;
+    add_writes(&mut table, bench, &programs, options).await?;
+    add_memory(&mut table, bench, &programs).await?;
+    // DNS comes last, since the load stays pinned to one core afterwards.
+    add_dns(&mut table, bench, &programs, options).await?;
+    table.print();
+    Ok(())
+}
+
+async fn add_failures(
+    table: &mut Table,
+    bench: &Bench,
+    programs: &[&Program],
+    rounds: usize,
+) -> Result<()> {
+    let starts = programs
+        .iter()
+        .map(|it| deaths::start(bench, it.name, it, it, rounds));
+    let mut clusters = try_join_all(starts).await?;
+    let killed = "an agent is killed";
+    for (title, fault, instance) in [
+        (killed, Fault::Killed, Instance::OneOfTwo),
+        ("a machine vanishes", Fault::Vanished, Instance::OneOfTwo),
+        (killed, Fault::Killed, Instance::Only),
+    ] {
+        let inject = async |cluster: &mut Cluster, victim| {
+            deaths::inject(cluster, victim, fault, instance).await
+        };
+        let results = side_by_side(rounds, &mut clusters, inject).await?;
+        let title = match instance {
+            Instance::OneOfTwo => format!("{title}: one of two instances leaves DNS after, s"),
+            Instance::Only => format!("{title}: the only instance leaves DNS after, s"),
+        };
+        table.median(title, &results, Duration::as_secs_f64);
+    }
+    Ok(())
+}
+
+async fn add_writes(
+    table: &mut Table,
+    bench: &Bench,
+    programs: &[&Program],
+    options: &Options,
+) -> Result<()> {
+    let mut clusters = kills::start(bench, programs).await?;
+    let results = interleave(options.rounds, &mut clusters, kills::kill_leader).await?;
+    let title = "write outage after the leader is killed, s";
+    table.median(title, &results, |it| it.outage.as_secs_f64());
+
+    let register = async |cluster: &mut Cluster, round| {
+        registrations::measure_cluster(options.time, cluster, 64, &format!("web-{round}")).await
+    };
+    let results = interleave(options.rounds, &mut clusters, register).await?;
+    let title = "registrations/s at three servers, 64 connections";
+    table.median(title, &results, |it| {
+        per_second(it.acknowledged, it.load.elapsed)
+    });
+    Ok(())
+}
+
+async fn add_memory(table: &mut Table, bench: &Bench, programs: &[&Program]) -> Result<()> {
+    let mut clusters = try_join_all(programs.iter().map(|it| idle::start(bench, it, 1))).await?;
+    // Allocators return the memory of the start-up only after a while.
+    sleep(Duration::from_secs(size(60, 0))).await;
+    let measure = async |it: &mut Cluster, _| {
+        let servers = idle::max_megabytes(&it.servers)?;
+        Ok((servers, idle::max_megabytes(&it.clients)?))
+    };
+    let results = side_by_side(1, &mut clusters, measure).await?;
+    table.median("RSS of an idle server, MB", &results, |it| it.0);
+    table.median("RSS of an idle client agent, MB", &results, |it| it.1);
+    Ok(())
+}
+
+async fn add_dns(
+    table: &mut Table,
+    bench: &Bench,
+    programs: &[&Program],
+    options: &Options,
+) -> Result<()> {
+    bench.pin_load()?;
+    let mut agents = try_join_all(programs.iter().map(|it| start_agent(bench, it, 1))).await?;
+    let measure = async |agent: &mut Agent, _| {
+        // An agent without the record would be measured on its cheaper negative answers.
+        agent.expect_addresses("web", 1).await?;
+        let cpu_time = || agent.daemon.cpu_time();
+        let load = Load::Saturating(QUESTION);
+        Cost::measure(agent.dns(), load, options.time, cpu_time)
+    };
+    let results = interleave(options.rounds, &mut agents, measure).await?;
+    table.median("CPU per DNS answer, µs", &results, Cost::micros);
+    Ok(())
+}
